@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from benchmarks.open import garbage, journey, losses, predicted, real_size, rough, unattended, virtual_homes
+from benchmarks.open import garbage, journey, losses, predicted, real_size, rough, unattended
 from benchmarks.open.long_round import LongRound
 
 ROUNDS = {"": (300, 8, 2048, 128), "_1000_members": (1000, 8, 2048, 32)}
@@ -29,7 +29,7 @@ def _messages() -> dict[str, float]:
 PARTS = {
     "predicted": predicted.figures,
     "messages": _messages,
-    "virtual": virtual_homes.figures,
+    "virtual": rough.churn_figures,
     "rough": rough.figures,
     "real-size": real_size.figures,
     "losses": losses.figures,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -149,6 +150,22 @@ class OpenRun:
     def with_rounds(self, **averaging: Any) -> OpenRun:
         """Return the run with other settings of `averaging` for its members. Door, plan and codec keep the config's."""
         return replace(self, setup=replace(self.setup, averaging=replace(self.setup.averaging, **averaging)))
+
+    def merged(self, count: int) -> OpenRun:
+        """Return a cheaper run, in which a microbatch stands for several.
+
+        It is a little slower: fewer microbatches are in flight to keep the stages busy, and more tokens to drain.
+        """
+
+        def seconds(stage: int, machine: PlannedParticipant) -> ShardSeconds:
+            single = self.seconds(stage, machine)
+            return replace(single, forward=count * single.forward, backward=count * single.backward)
+
+        train = replace(self.setup.train, num_microbatches=self.setup.num_microbatches // count)
+        setup = replace(self.setup, train=train, tokens_per_microbatch=count * self.setup.tokens_per_microbatch)
+        setup = replace(setup, max_in_flight=math.ceil(setup.max_in_flight / math.sqrt(count)))
+        boundaries = [BoundaryBytes(count * one.forward, count * one.backward) for one in self.boundaries]
+        return replace(self, setup=setup, boundaries=boundaries, seconds=cache(seconds))
 
     def shortened(self, interval: int) -> OpenRun:
         """Return a cheaper run, whose rounds have this many steps, and as much less of everything else."""

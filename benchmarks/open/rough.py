@@ -1,7 +1,8 @@
-"""What a real crowd, faults and churn cost an open run: `scripts/bench open --only rough`. See `crowd.py`.
+"""What a real crowd, faults and churn cost an open run: `scripts/bench open --only rough`. See `world.py`.
 
 Goodput is the tokens that the records count each second, over those of a clean round of the same world once it has
-settled. Each story plays in a copy of that very round.
+settled. Each story plays in a copy of that very round. To save processor time, a microbatch of that world stands for
+several. So the clean speed is measured apart, with the real microbatches and the seats that the door has given.
 """
 
 from __future__ import annotations
@@ -12,20 +13,23 @@ import multiprocessing
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
+from multiprocessing.process import BaseProcess
 from statistics import fmean, median
-from unittest.mock import patch
 
-from actors.steps.checks import witness
+from actors.steps.checks.witness import WATCHED_STEPS
 from actors.steps.consensus.commit_record import CommitRecord
-from benchmarks.open.crowd import Crowd, CrowdWorld, few_chunks
-from benchmarks.open.flow_world import Member
-from benchmarks.open.rough_homes import MBIT, RoughHomes
+from actors.transport.wire.levels import NEWEST_LEVEL
+from benchmarks.open.open_run import OpenRun
+from benchmarks.open.world import GC_THRESHOLD, MBIT, OpenRunWorld
+from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.steps.open_world import Member
 from orchestrator.simulation.world import Condition
+from sharding.codecs.learning_steps import rounds_between_sums
 
 HOUR_S = 3600.0
 DAY_S = 24 * HOUR_S
@@ -33,23 +37,30 @@ MEDIAN_STAY_S = 4 * HOUR_S
 LASTING_S = HOUR_S
 """For so long does a machine have a thin uplink, a game, a flapping link or restarts."""
 FIRST_CROWDS = (0, 1, 3, 10, 30)
-SHORTENED = 4
-"""The rounds with these are so much shorter than the shipped ones."""
+SHORT_INTERVAL = 2
+"""The steps of a round with these."""
+ROUGH_ROUNDS = 8
+THIN_DOWNLINK = 40 * MBIT
+THIN_ROUNDS = 3
+"""The run has this many rounds to get over it."""
+RELEASED_LEVEL = 14
+MOST_MICROBATCHES = 2048
+"""Those of a round are merged until they are about so few."""
 IDLE_ROUNDS = 3
 MOST_SETTLING_ROUNDS = 12
 
 
-def _nan(world: RoughHomes, node: Member) -> None:
+def _nan(world: OpenRunWorld, node: Member) -> None:
     world.shards.engines[node.peer].glitches += 1
 
 
-def _thin_uplink(world: RoughHomes, node: Member) -> None:
-    uplink = world.uplink(node.name)
+def _thin_uplink(world: OpenRunWorld, node: Member) -> None:
+    uplink = world.site(node.name).up
     world.kernel.after(LASTING_S, setattr, uplink, "rate", uplink.rate)
     uplink.rate = MBIT
 
 
-def _repeatedly(world: RoughHomes, node: Member, every_s: float, strike: Callable[[], None]) -> None:
+def _repeatedly(world: OpenRunWorld, node: Member, every_s: float, strike: Callable[[], None]) -> None:
     def if_up() -> None:
         if node.condition is Condition.UP:
             strike()
@@ -58,11 +69,11 @@ def _repeatedly(world: RoughHomes, node: Member, every_s: float, strike: Callabl
         world.kernel.after(number * every_s, if_up)
 
 
-def _huge_part(world: RoughHomes, node: Member) -> None:
+def _huge_part(world: OpenRunWorld, node: Member) -> None:
     world.part_factors[node.name] = 100.0
 
 
-Fault = Callable[[RoughHomes, Member], None]
+Fault = Callable[[OpenRunWorld, Member], None]
 HOME_FAULTS: dict[str, Fault] = {
     "nan": _nan,
     "thin_uplink": _thin_uplink,
@@ -84,13 +95,13 @@ class Story:
     """One fault of one machine."""
 
     fault: Fault
-    victim: Callable[[RoughHomes], Member]
+    victim: Callable[[OpenRunWorld], Member]
     in_average: bool = False
     """Whether it comes in the middle of the average, instead of the middle of the work."""
     rounds: int = 1
 
 
-def _home(world: RoughHomes) -> Member:
+def _home(world: OpenRunWorld) -> Member:
     return world.contributors_of(1)[0]
 
 
@@ -104,77 +115,101 @@ STORIES = {
 }
 
 
-def _speed(world: RoughHomes, rounds: int = 1) -> float:
-    """Return the counted tokens/s of the last rounds."""
-    tokens = sum(decision.record.tokens for _, decision in world.rounds[-rounds:] if decision.record)
-    return tokens / (world.rounds[-1][0] - world.rounds[-rounds - 1][0])
-
-
-def _next_round(world: RoughHomes, what: str) -> CommitRecord:
+def _next_round(world: OpenRunWorld, what: str) -> CommitRecord:
     record = world.next_round(12 * HOUR_S)
-    seats = Counter((record.stages[name], name[0] == "c") for name, work in record.work.items() if work)
-    sys.stderr.write(
-        f"{what}: {record.tokens / record.seconds:,.0f} tokens/s, {record.work_seconds:.0f} s of work, "
-        f"{record.seconds - record.work_seconds:.0f} of average, {_dropped(record):.1%} dropped, cards+homes "
-        + " ".join(f"{seats[stage, False]}+{seats[stage, True]}" for stage in range(world.sizes.stages))
-        + "\n"
-    )
+    summary = str(world.profiles[-1]).partition("\n")[0]
+    homes = {node.name for node in world.contributors}
+    seats = Counter((record.stages[name], name in homes) for name, work in record.work.items() if work)
+    stages = " ".join(f"{seats[stage, False]}+{seats[stage, True]}" for stage in range(world.setup.stages))
+    sys.stderr.write(f"{what}: {summary}; {_dropped(record):.1%} dropped; cards+homes {stages}\n")
     return record
+
+
+def _noted(found: dict[str, float]) -> dict[str, float]:
+    """Write figures out at once, so that a study that is interrupted leaves what it has finished."""
+    sys.stderr.writelines(f"  {name} {value:.6g}\n" for name, value in found.items())
+    return found
 
 
 def _dropped(record: CommitRecord) -> float:
     return record.dropped_tokens / (record.tokens + record.dropped_tokens)
 
 
-def _settle(world: CrowdWorld, what: str) -> CommitRecord:
-    """Return the first whole round in which nobody comes or moves, and whose members have all worked before."""
+def _settle(world: OpenRunWorld, what: str, calm_steps: int = 0) -> CommitRecord:
+    """Return the first whole round in which nobody comes or moves, and whose members have all worked before.
+
+    It ends at least `calm_steps` after the round in which the last one has come.
+    """
+    came_in = 0
     for _ in range(MOST_SETTLING_ROUNDS):
         before = world.rounds[-1][1] if world.rounds else None
         record = _next_round(world, what)
         members = world.rounds[-1][1].members
-        is_whole = record.commit - record.step == world.sizes.interval
-        if is_whole and before is not None and before.members == members and len(members) == len(world.up()):
+        if before is None or not {member.peer_id for member in members} <= before.view.peers:
+            came_in = record.step
+        is_whole = record.commit - record.step == world.setup.averaging.interval
+        is_calm = before is not None and before.members == members and record.commit >= came_in + calm_steps
+        if is_whole and is_calm and len(members) == len(world.up()):
             break
     return record
 
 
-def growing_crowd(world: CrowdWorld, sizes: Sequence[int] = FIRST_CROWDS) -> dict[str, float]:
+def growing_crowd(world: OpenRunWorld, sizes: Sequence[int] = FIRST_CROWDS) -> dict[str, float]:
     """Let homes come in a random order. Return the speeds with the first few that meet the minimums."""
-    homes = list(world.crowd.homes)
+    homes = list(world.open_run.homes)
     world.kernel.rng.shuffle(homes)
     speeds = {}
     for size in sizes:
-        while len(world.waiting) + len(world.contributors) < size:
-            world.come([homes.pop()])
+        while len(world.door.waiting) + len(world.contributors) < size:
+            world.door.come([homes.pop()])
         _settle(world, f"{size} homes")
-        speeds[f"tokens_per_s_{size}_homes"] = _speed(world)
+        speeds[f"tokens_per_s_{size}_homes"] = world.speed()
     return speeds | {"worst_newcomer_ratio": min(later / earlier for earlier, later in pairwise(speeds.values()))}
 
 
-def _on_a_copy(play: Callable[[], float]) -> float:
-    """Play a story in a forked process, so that all begin alike. Raises RuntimeError if its world breaks."""
-    forking = multiprocessing.get_context("fork")
-    result = forking.Value("d", 0.0)
-    child = forking.Process(target=lambda: setattr(result, "value", play()))
-    child.start()
-    child.join()
-    if child.exitcode:
-        raise RuntimeError("a story has broken its world")
-    return float(result.value)
+class Copies:
+    """Plays stories in forked processes, so that all begin alike. Each waits until a core is free."""
+
+    def __init__(self) -> None:
+        self._forking = multiprocessing.get_context("fork")
+        self._cores = self._forking.Semaphore(os.cpu_count() or 1)
+        self._results = self._forking.SimpleQueue()
+        self._children: dict[str, BaseProcess] = {}
+
+    def start(self, name: str, play: Callable[[], float | dict[str, float]]) -> None:
+        """Let a copy of this process, as it is now, find the figure of this name, or several."""
+
+        def child() -> None:
+            with self._cores:
+                found = play()
+            self._results.put(_noted(found if isinstance(found, dict) else {name: found}))
+
+        self._children[name] = self._forking.Process(target=child)
+        self._children[name].start()
+
+    def figures(self) -> dict[str, float]:
+        """Wait for all. Raises RuntimeError if a story has broken its world."""
+        found: dict[str, float] = {}
+        for name, child in self._children.items():
+            child.join()
+            if child.exitcode:
+                raise RuntimeError(f"the story {name} has broken its world")
+            found |= self._results.get()
+        return found
 
 
-def worst_speed(world: RoughHomes, name: str) -> float:
+def worst_speed(world: OpenRunWorld, name: str) -> float:
     """Let a story's fault happen now, and return the tokens/s of its worst round."""
     story = STORIES[name]
     story.fault(world, story.victim(world))
     speeds = []
     for _ in range(story.rounds):
         _next_round(world, name)
-        speeds.append(_speed(world))
+        speeds.append(world.speed())
     return min(speeds)
 
 
-def steps_lost_by_reboot(world: RoughHomes) -> float:
+def steps_lost_by_reboot(world: OpenRunWorld) -> float:
     """Switch all founders of an open stage off for five minutes, and return how many steps the run goes back."""
     step = world.leader.core.context.step
     for node in world.up():
@@ -183,51 +218,81 @@ def steps_lost_by_reboot(world: RoughHomes) -> float:
     return step - _next_round(world, "holders reboot").step
 
 
-def dropped_by_outage(world: RoughHomes) -> float:
+def dropped_by_outage(world: OpenRunWorld) -> float:
     """Cut the lab's link for a minute, and return the share of the round that is dropped."""
     world.begin(WorldFault(world.now, "partition", tuple(node.name for node in world.contributors), 60.0))
     planned = world.setup.most_microbatches * world.setup.tokens_per_microbatch
     return 1 - _next_round(world, "lab outage").tokens / planned
 
 
-def single_faults(world: RoughHomes, settled: CommitRecord, names: Collection[str] = STORIES) -> dict[str, float]:
-    """Play a clean round, and return what each story makes of it."""
+def speed_with_thin_downlink(world: OpenRunWorld) -> float:
+    """Let one home's downlink fall for good, and return the tokens/s once the run has had its time."""
+    world.site(_home(world).name).down.rate = THIN_DOWNLINK
+    for _ in range(THIN_ROUNDS + 1):
+        _next_round(world, "thin downlink")
+    return world.speed()
 
-    def speeds(*, in_average: bool) -> dict[str, float]:
-        chosen = [name for name in names if STORIES[name].in_average == in_average]
-        return {name: _on_a_copy(partial(worst_speed, world, name)) for name in chosen}
 
+def plain_speed(world: OpenRunWorld, what: str) -> float:
+    """Finish the round, and return its tokens/s."""
+    _next_round(world, what)
+    sys.stderr.write(f"{world.profiles[-1]}\n")
+    return world.speed()
+
+
+def real_speed(run: OpenRun, seats: Sequence[Sequence[PlannedParticipant]], level: int) -> float:
+    """Return the tokens/s of clean rounds, of which the usual share carries the codec's sums."""
+    world = OpenRunWorld.with_seats(run, seats, level=level, growth=2.0)
+    while world.setup.rounds.length(world.rounds[-1][1].step) < run.setup.averaging.interval or len(world.rounds) < 2:
+        _next_round(world, f"level {level}, settling")
+    last_step = world.rounds[-1][1].step + run.setup.averaging.interval - 1
+    world.until(lambda: world.leader.core.step >= last_step or world.is_averaging)
+
+    def with_sums() -> float:
+        world.collect_sums_in(last_step)
+        return plain_speed(world, f"level {level}, with the codec's sums")
+
+    copies = Copies()
+    copies.start(f"sums_tokens_per_s_level_{level}", with_sums)
+    plain = plain_speed(world, f"level {level}")
+    (sums,) = copies.figures().values()
+    share = 1 / rounds_between_sums(run.config.averaging)
+    return 1 / ((1 - share) / plain + share / sums)
+
+
+def single_faults(world: OpenRunWorld, settled: CommitRecord, copies: Copies) -> None:
+    """Play a clean round, and let each story begin in a copy of it."""
+
+    def start_stories(*, in_average: bool) -> None:
+        for name, story in STORIES.items():
+            if story.in_average == in_average:
+                copies.start(f"speed_{name}", partial(worst_speed, world, name))
+
+    world.collect_sums_in(settled.commit - 1)
     world.run(settled.work_seconds / 2)
-    found = speeds(in_average=False)
-    of_lab = {
-        "steps_lost_by_holders_reboot": _on_a_copy(partial(steps_lost_by_reboot, world)),
-        "dropped_by_lab_outage": _on_a_copy(partial(dropped_by_outage, world)),
-    }
+    copies.start("speed_thin_downlink", partial(speed_with_thin_downlink, world))
+    copies.start("steps_lost_by_holders_reboot", partial(steps_lost_by_reboot, world))
+    copies.start("dropped_by_lab_outage", partial(dropped_by_outage, world))
+    start_stories(in_average=False)
     world.until(lambda: world.is_averaging)
     world.run((settled.seconds - settled.work_seconds) / 2)
-    found |= speeds(in_average=True)
-    clean = _next_round(world, "clean")
-    goodputs = {f"goodput_{name}": speed / _speed(world) for name, speed in found.items()}
-    return {
-        "clean_round_minutes": clean.seconds / 60,
-        "clean_tokens_per_s": _speed(world),
-        **goodputs,
-        "worst_fault_goodput": min(goodputs.values()),
-        **of_lab,
-    }
+    start_stories(in_average=True)
+    plain_speed(world, "clean")
 
 
 class RoughDay:
     """From now on, each machine has one fault a day. Homes go without a word, and one like each comes to the door."""
 
-    def __init__(self, world: CrowdWorld) -> None:
+    def __init__(self, world: OpenRunWorld, *, has_faults: bool = True) -> None:
         self._world = world
+        self.says_goodbye = False
         self._rng = world.kernel.rng
         self._began = world.now
         self.departures = 0
         self.struck: list[str] = []
         self._every(MEDIAN_STAY_S / math.log(2) / len(world.contributors), self._depart)
-        self._every(DAY_S / len(world.nodes), self._strike)
+        if has_faults:
+            self._every(DAY_S / len(world.nodes), self._strike)
 
     def _every(self, gap_s: float, act: Callable[[], None]) -> None:
         """Act once in each gap, at a random time. A short day would otherwise be calm or wild by chance."""
@@ -237,8 +302,11 @@ class RoughDay:
     def _depart(self) -> None:
         world = self._world
         node = self._rng.choice([node for node in world.contributors if node.condition is Condition.UP])
-        world.switch_off(node)
-        world.come([world.machines[node.name]])
+        if self.says_goodbye:
+            world.fault("leave", node)
+        else:
+            world.switch_off(node)
+        world.door.come([world.machines[node.name].planned])
         self.departures += 1
 
     def _strike(self) -> None:
@@ -265,9 +333,13 @@ class RoughDay:
         return median([world.worked_at.get(name, math.inf) - at for name, at in newcomers.items()] or [math.nan]) / 60
 
 
-def rough_day(world: CrowdWorld, rounds: int = 8) -> dict[str, float]:
-    """Return the figures of the rough rounds after a clean one. Eight have a validation and a checkpoint."""
-    clean_speed = _speed(world)
+def rough_day(world: OpenRunWorld, rounds: int = ROUGH_ROUNDS) -> dict[str, float]:
+    """Return the figures of rough rounds after a clean one, with a validation, a checkpoint and the codec's sums."""
+    clean_speed = world.speed()
+    step = world.rounds[-1][1].step
+    interval = world.setup.averaging.interval
+    world.save_and_validate_at(step + rounds // 2 * interval)
+    world.collect_sums_in(step + 2 * interval - 1)
     saved = len(world.store.complete)
     day = RoughDay(world)
     idle = []
@@ -275,8 +347,7 @@ def rough_day(world: CrowdWorld, rounds: int = 8) -> dict[str, float]:
         _next_round(world, "rough")
         idle.append(day.idle_seat_share())
     return {
-        "rough_tokens_per_s": _speed(world, rounds),
-        "rough_goodput": _speed(world, rounds) / clean_speed,
+        "rough_goodput": world.speed(rounds) / clean_speed,
         "idle_seat_share": fmean(idle),
         "join_minutes": day.join_minutes(world.rounds[-2][0]),
         "rough_departures": day.departures,
@@ -285,32 +356,76 @@ def rough_day(world: CrowdWorld, rounds: int = 8) -> dict[str, float]:
     }
 
 
-def filled(crowd: Crowd) -> tuple[CrowdWorld, CommitRecord]:
-    """Return a run that has taken the best of the crowd, and its first settled round.
+def filled(run: OpenRun) -> tuple[OpenRunWorld, CommitRecord]:
+    """Return an old run that has taken the best of the crowd, and a settled round. Its first rounds are short.
 
-    To save time, its first rounds are short, and these homes do not get the extra checks of newcomers.
+    Its checkpoints have the bytes that `ROUGH_ROUNDS` have on average.
     """
-    world = CrowdWorld(crowd, growth=1.0)
-    world.come(crowd.homes)
-    with patch.object(witness, "WATCHED_STEPS", 0):
-        return world, _settle(world, "filling")
+    saved_share = ROUGH_ROUNDS * run.setup.averaging.interval / run.config.checkpoint.interval
+    world = OpenRunWorld(replace(run.with_rounds(growth=1.0), saved_share=saved_share))
+    world.collect_sums_in(-1)
+    world.door.come(run.homes)
+    return world, _settle(world, "filling", WATCHED_STEPS)
 
 
-def full_run(crowd: Crowd) -> dict[str, float]:
+def full_run(run: OpenRun) -> dict[str, float]:
     """Return the figures of a run at whose door the whole crowd stands."""
-    world, settled = filled(crowd)
-    found = single_faults(world, settled) | rough_day(world)
-    found["plan_error"] = abs(crowd.plan.tokens_per_s_with_churn / found["rough_tokens_per_s"] - 1)
-    found["plan_error_clean"] = abs(crowd.plan.tokens_per_s / found["clean_tokens_per_s"] - 1)
-    return found
+    plan = run.plan().best
+    _noted({"planned_tokens_per_s": plan.tokens_per_s, "planned_goodput": plan.goodput})
+    copies = Copies()
+    copies.start("first_homes", partial(first_homes, run))
+    world, settled = filled(run.merged(max(1, run.setup.most_microbatches // MOST_MICROBATCHES)))
+    copies.start("clean_tokens_per_s", partial(real_speed, run, world.seats(), NEWEST_LEVEL))
+    copies.start("released_tokens_per_s", partial(real_speed, run, world.seats(), RELEASED_LEVEL))
+    single_faults(world, settled, copies)
+    clean = world.speed()
+    found = _noted({"merged_tokens_per_s": clean, "clean_round_minutes": world.profiles[-1].seconds / 60})
+    found |= _noted(rough_day(world))
+    found |= copies.figures()
+    goodputs = {f"goodput_{name}": found.pop(f"speed_{name}") / clean for name in STORIES}
+    found["thin_downlink_goodput"] = found.pop("speed_thin_downlink") / clean
+    found["rough_tokens_per_s"] = found["rough_goodput"] * found["clean_tokens_per_s"]
+    found["plan_error"] = abs(plan.tokens_per_s * plan.goodput / found["rough_tokens_per_s"] - 1)
+    found["plan_error_clean"] = abs(plan.tokens_per_s / found["clean_tokens_per_s"] - 1)
+    return found | goodputs | {"worst_fault_goodput": min(goodputs.values())}
+
+
+def first_homes(run: OpenRun) -> dict[str, float]:
+    """Return the speeds of a run with short rounds and without the codec's sums, to which the first homes come."""
+    return growing_crowd(OpenRunWorld(replace(run, sums=0).shortened(SHORT_INTERVAL).with_rounds(growth=0.0)))
+
+
+def _measured(study: Callable[[OpenRun], dict[str, float]]) -> tuple[dict[str, float], float]:
+    """Return the figures of the shipped run, and their core-minutes."""
+    began = sum(os.times()[:4])
+    gc.set_threshold(GC_THRESHOLD)
+    found = study(OpenRun.shipped())
+    return found, (sum(os.times()[:4]) - began) / 60
 
 
 def figures() -> dict[str, float]:
-    """Return all figures."""
-    began = sum(os.times()[:4])
-    gc.set_threshold(200_000)  # the world has millions of long-lived objects
-    with few_chunks(SHORTENED):
-        found = growing_crowd(CrowdWorld(Crowd.shipped(shortened=SHORTENED)))
-    with few_chunks():
-        found |= full_run(Crowd.shipped())
-    return found | {"rough_core_minutes": (sum(os.times()[:4]) - began) / 60}
+    """Return those of `--only rough`."""
+    found, minutes = _measured(full_run)
+    return found | {"rough_core_minutes": minutes}
+
+
+def steady_churn(run: OpenRun, kinds: Sequence[str] = ("kill", "leave")) -> dict[str, float]:
+    """Return the figures of the plan's machines: of a calm round, and of three rounds with each kind of departure."""
+    world = OpenRunWorld.as_planned(run)
+    for _ in range(2):
+        _next_round(world, "calm")
+    calm = world.speed()
+    found = {"plan_error": abs(run.plan().best.tokens_per_s / calm - 1)}
+    day = RoughDay(world, has_faults=False)
+    for kind in kinds:
+        day.says_goodbye = kind == "leave"
+        for _ in range(IDLE_ROUNDS):
+            _next_round(world, kind)
+        found["goodput_graceful" if day.says_goodbye else "goodput"] = world.speed(IDLE_ROUNDS) / calm
+    return found | {"join_minutes": day.join_minutes(world.rounds[-2][0])}
+
+
+def churn_figures() -> dict[str, float]:
+    """Return those of `--only virtual`."""
+    found, minutes = _measured(steady_churn)
+    return found | {"core_minutes": minutes}

@@ -61,6 +61,8 @@ SUSPICION_S = (15.0, 25.0)
 """After this time, a member hears that a silent one is dead."""
 BUILT_EVERY_S = 5.0
 """Shards become ready at multiples of this, so that those who come together join by few of the costly decisions."""
+SHARES_EVERY = 8
+"""A real profiler computes `LineTime.own_share` for every job. It changes slowly."""
 TOKEN_BYTES = 8
 """An id and its label."""
 GROUP = "site-lab"
@@ -110,6 +112,9 @@ class _Machine:
     uploading_s: float = 0.0
     """The time that passes have taken of its uplink since its last job."""
     downloading_s: float = 0.0
+    own_shares: tuple[float, float] = (1.0, 1.0)
+    """The parts of these times that slow peers do not explain."""
+    jobs: int = 0
     host_free_at: float = 0.0
     fresh: set[tuple[int, int]] = field(default_factory=set)
     """Step and index of the forward passes since its last inner step."""
@@ -186,11 +191,27 @@ class OpenRunWorld(OpenStepWorld):
 
     @classmethod
     def as_planned(cls, run: OpenRun, seed: int = 1, level: int = NEWEST_LEVEL, downlinks: bool = True) -> OpenRunWorld:
-        """Return an old run whose machines have the stages of its plan, after a round of one step that has measured
-        them. No door is asked, and nobody moves or gets the extra checks of a newcomer."""
+        """Return `with_seats` for the machines and stages of the run's plan."""
         plan = run.plan()
         groups = [[plan.participants[number] for number in group] for group in plan.best.layout.groups]
-        setup = run.with_rounds(growth=run.setup.averaging.interval).setup
+        return cls.with_seats(run, groups, seed, level, downlinks)
+
+    @classmethod
+    def with_seats(
+        cls,
+        run: OpenRun,
+        groups: Sequence[Sequence[PlannedParticipant]],
+        seed: int = 1,
+        level: int = NEWEST_LEVEL,
+        downlinks: bool = True,
+        growth: float = 0.0,
+    ) -> OpenRunWorld:
+        """Return an old run with these machines in each stage, after a round of one step that has measured them.
+
+        No door is asked, and nobody moves or gets the extra checks of a newcomer. Later rounds are whole, unless
+        `growth` is given as in `averaging`.
+        """
+        setup = run.with_rounds(growth=growth or run.setup.averaging.interval).setup
         setup = replace(
             setup, layout=replace(setup.layout, guests_choose_stage=True, rebalance=False), watches_joiners=False
         )
@@ -233,6 +254,12 @@ class OpenRunWorld(OpenStepWorld):
         site = self._sites[name] = self.network.add_site(name, connection.up, down, connection.delay_s / 2, inside)
         return site
 
+    def seats(self) -> list[list[PlannedParticipant]]:
+        """Return the machines that compute each stage."""
+        working = [node for node in self.up() if node.peer not in self._holders and node.core.is_admitted]
+        stages = range(self.setup.stages)
+        return [[self.machines[node.name].planned for node in working if node.core.stage == at] for at in stages]
+
     def site(self, name: str) -> Site:
         """Return that of a contributor, or else the lab's. The rates of its links may be changed at any time."""
         return self._sites.get(name) or self._sites[LAB]
@@ -252,6 +279,13 @@ class OpenRunWorld(OpenStepWorld):
     def collect_sums_in(self, step: int) -> None:
         """Make the codec so old that it learns as seldom as it ever will, and does so from this step."""
         self._age = next(age for age in count(OLD_AGE) if collects_sums(self.open_run.config.averaging, age + step))
+
+    def save_and_validate_at(self, commit: int) -> None:
+        """Change the intervals of both between two rounds, as `tessera set` would."""
+        train = replace(self.setup.train, validate_every=commit)
+        self.setup = replace(self.setup, checkpoint_interval=commit, train=train)
+        for node in self.nodes.values():
+            node.core.context.setup = self._setup_of(node.name)
 
     # Rounds
 
@@ -432,8 +466,11 @@ class OpenRunWorld(OpenStepWorld):
             recorder.first_pass_at = min(recorder.first_pass_at, self.now)
             recorder.last_entry_at = self.now
         machine = self.machines[node.name]
-        up_s = machine.uploading_s and machine.uploading_s * machine.uploads.own_share()
-        down_s = machine.downloading_s and machine.downloading_s * machine.downloads.own_share()
+        if machine.jobs % SHARES_EVERY == 0:
+            machine.own_shares = machine.uploads.own_share(), machine.downloads.own_share()
+        machine.jobs += 1
+        up_s = machine.uploading_s * machine.own_shares[0]
+        down_s = machine.downloading_s * machine.own_shares[1]
         machine.uploading_s = machine.downloading_s = 0.0
         return events.Computed(
             job, event.tensors, 1.0, event.seconds, up_s, down_s, event.size, not_finite=event.not_finite

@@ -9,7 +9,6 @@ from actors.steps.consensus.details import DetailsReader
 from benchmarks.averaging.many_replicas import CHOSEN, HOMES, study_config
 from benchmarks.averaging.stacked import Candidate, StackedReplicas
 from benchmarks.finetune.text import write_prose
-from benchmarks.open import virtual_homes
 from benchmarks.open.long_round import LongRound
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.reference.local_steps import ReplicatedModel
@@ -64,10 +63,3 @@ def test_the_shared_repeats_of_a_long_round_change_their_replica_rarely():
     later = [index for index in former if index // 128 % 4]
     holders = led._reports.counted.holders
     assert record.commit == 64 and sum(holders(index) != holders(index - 128) for index in later) < len(later) / 2
-
-
-def test_a_few_virtual_homes_keep_to_the_plan_and_newcomers_catch_up_while_rounds_go_on():
-    found = virtual_homes.figures(virtual_homes.Sizes(2, 4, 60.0, 60e6, 600e6), kinds=["leave"])
-    assert found["plan_error"] < 0.15
-    assert found["join_minutes"] < 20
-    assert found["goodput_graceful"] > 0.5

@@ -3,6 +3,7 @@ the commit and the inner steps. So a twin that gets other inputs or has another 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, cast
@@ -80,7 +81,7 @@ class Passes:
                 result = self._result(received, 0 * PLACES)
             else:
                 result = self._result(self._inputs.pop(key), received)
-        return (result,), float(np.sqrt(np.square(received).mean()))
+        return (result,), math.hypot(*received.tolist()) / math.sqrt(len(received))
 
     def recompute(self, request: Recompute) -> Recomputed:
         """Answer with the values themselves, as they are fewer than the projections."""

@@ -18,7 +18,6 @@ from orchestrator.simulation.steps.exact_model import LENGTH, NOISE, Engine, par
 from orchestrator.simulation.steps.invariants import Invariants
 from orchestrator.simulation.steps.stores import Disks
 from orchestrator.simulation.world import DOWN, Condition, Node, World
-from sharding.finite import are_finite
 
 MAX_BUILD_S = 2.0
 """Building a stage takes up to this long."""
@@ -259,7 +258,9 @@ class Shards:
 
 
 def _is_finite(payload: Payload) -> bool:
-    return not isinstance(payload, tuple) or are_finite(part for part in payload if isinstance(part, np.ndarray))
+    """Python adds so few values faster than NumPy tests them."""
+    parts = payload if isinstance(payload, tuple) else ()
+    return all(math.isfinite(sum(part.tolist())) for part in parts if isinstance(part, np.ndarray))
 
 
 def _gradient(engine: Engine, request: effects.ExportGradient) -> events.Event:

@@ -15,34 +15,24 @@ from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
 from actors.steps.core.useful_uplink import MBIT
 from actors.steps.protocol import StepProtocol
 from actors.steps.routing.connected_workers import disconnected
-from benchmarks.open import rough, rough_homes
-from benchmarks.open.rough_homes import RoughHomes, Sizes, scaled_chunks
+from benchmarks.open.world import OpenRunWorld
 from orchestrator.simulation.faults import WorldFault
 from sharding.config import AveragingConfig
+from tests.actors.steps.worlds.small_runs import home, small_run
 from tests.actors.steps.worlds.test_flowing_rounds import Homes, workers
 
 pytestmark = pytest.mark.slow
-SIZES = Sizes(0, 0, 12, 8, 4, 1e5, 1e5, (2.0, 2.0), 0.0, (100e6, 100e6), (1e6, 1e6))
 
 
-@pytest.fixture
-def timed(monkeypatch):
+def timed(founders, rates, **sizes):
     """Return a world in which bytes take their time, with homes of these Mbit/s."""
-    monkeypatch.setattr(rough_homes, "AVERAGE_CHUNKS", 30)
-    monkeypatch.setattr(rough_homes, "STATE_CHUNKS", 10)
-    monkeypatch.setattr(RoughHomes, "homes_measure", True)
-
-    def make(founders, rates, saves=0, **sizes):
-        world = RoughHomes(
-            replace(SIZES, **sizes), founders=founders, consensus=ConsensusConfig(), checkpoint_interval=saves
-        )
-        for number, rate in enumerate(rates):
-            world.uplink(f"c{number}").rate = rate * MBIT
-        world.contribute(len(rates))
-        return world
-
-    with scaled_chunks():
-        yield make
+    world = OpenRunWorld(small_run(**sizes), founders=founders)
+    world.until(lambda: all(node.core.started for node in world.up()))
+    if all(founders):
+        world.next_round()
+    for rate in rates:
+        world.seat(home(rate))
+    return world
 
 
 def after(world, rounds):
@@ -167,21 +157,21 @@ def test_a_card_replaces_a_holder_that_stays_away():
     assert len(founders) == 2
 
 
-def test_a_first_home_that_would_slow_the_run_down_stands_by_and_hears_what_it_needs(timed):
+def test_a_first_home_that_would_slow_the_run_down_stands_by_and_hears_what_it_needs():
     alone = timed([1, 1], [])
     after(alone, 2)
     world = timed([1, 1], [50])
     record = after(world, 3)
     assert not record.work.get("c0")
     assert dict(record.standing_by) == {"c0": pytest.approx(50 * MBIT, rel=0.1)}
-    assert rough._speed(world) >= 0.99 * rough._speed(alone)
+    assert world.speed() >= 0.99 * alone.speed()
     (told,) = (text for _, name, kind, text in world.said if (name, kind) == ("c0", "left-out"))
     assert "50 Mbit/s, and needs 150" in told
-    world.uplink("c0").rate = 1000 * MBIT
+    world.site("c0").up.rate = 1000 * MBIT
     assert after(world, 5).work["c0"]
 
 
-def test_a_slow_home_that_helps_keeps_its_work_among_fast_ones(timed):
+def test_a_slow_home_that_helps_keeps_its_work_among_fast_ones():
     world = timed([0, 4], [10, 200, 200, 200], microbatch_s=(80.0, 40.0))
     after(world, 2)  # nobody waits for an uplink that is not measured yet
     world.said.clear()
@@ -189,8 +179,8 @@ def test_a_slow_home_that_helps_keeps_its_work_among_fast_ones(timed):
     assert not [text for _, _, kind, text in world.said if kind == "left-out"]
 
 
-def test_a_stage_whose_memory_limits_the_work_in_flight_gets_homes_although_it_is_fast(timed):
-    sizes = {"average_bytes": (1e6,) * 3, "state_bytes": (1e6,) * 3, "max_in_flight": 4}
+def test_a_stage_whose_memory_limits_the_work_in_flight_gets_homes_although_it_is_fast():
+    sizes = {"part": 1e6, "max_in_flight": 4}
     world = timed([1, 1, 3], [200] * 4, microbatch_s=(0.1, 2.0, 2.0), **sizes)
     world.next_round()
     assert len(world.contributors_of(0)) >= 2
@@ -229,20 +219,19 @@ def performed(world, kind, monkeypatch):
     return found
 
 
-def test_only_one_holder_writes_a_state_for_a_download_that_outlasts_its_round(timed, monkeypatch):
-    monkeypatch.setattr(rough_homes, "STATE_CHUNKS", 200)  # like a real chunk, one takes less than a timeout
-    world = timed([0, 2], [200] * 3, state_bytes=(1.5e10, 1e6), average_bytes=(1e6, 1e6))
+def test_only_one_holder_writes_a_state_for_a_download_that_outlasts_its_round(monkeypatch):
+    world = timed([0, 2], [200] * 3, state=1.5e10, state_chunks=200, part=1e6)
     world.until(lambda: {"c0", "c1", "c2"} <= world.worked_at.keys(), 2000.0)
     world.next_round()
     exports = performed(world, effects.ExportState, monkeypatch)
-    world.contribute(1)
+    world.seat(home(20))
     world.until(lambda: "c3" in world.worked_at, 2000.0)
     assert {name for name, export in exports if export.is_live} > {"s0h0", "s0h1"}
     assert [name for name, export in exports if not export.is_live] in (["s0h0"], ["s0h1"])
 
 
-def test_a_slow_upload_of_a_checkpoint_is_not_begun_again(timed, monkeypatch):
-    world = timed([0, 2], [200] * 2, microbatch_s=(80.0, 80.0), saves=8)
+def test_a_slow_upload_of_a_checkpoint_is_not_begun_again(monkeypatch):
+    world = timed([0, 2], [200] * 2, microbatch_s=(80.0, 80.0), checkpoint_interval=8)
     world.storage.stage_s = 2 * 14 * 60.0
     parts = performed(world, effects.SavePart, monkeypatch)
     world.until(lambda: world.store.complete, 20_000.0)
@@ -271,7 +260,7 @@ def test_a_home_that_was_slow_once_gets_work_also_in_rounds_of_a_single_plan():
     assert all("c0" in workers(world.next_round()) for _ in range(3))
 
 
-def test_a_new_leader_knows_who_stands_by(timed):
+def test_a_new_leader_knows_who_stands_by():
     world = timed([3, 3], [5])
     world.run(after(world, 3).work_seconds / 2)
     world.fault("kill", world.leader)
@@ -288,12 +277,12 @@ def test_the_leader_does_not_wait_for_the_cards_of_one_person(monkeypatch):
     assert not world.told("paused")
 
 
-def test_a_newcomer_that_has_only_listened_does_not_count_as_fast(timed):
+def test_a_newcomer_that_has_only_listened_does_not_count_as_fast():
     world = timed([0, 2], [200] * 3)
     after(world, 2)
     world.until(lambda: world.leader.core.context.plan.flow is not None)
     world.until(lambda: world.leader.core.context.plan.flow.released == 48)
-    world.contribute(1)
+    world.seat(home(20))
     world.fault("freeze", world.named("s1r1"), 5.0)  # the round waits until the newcomer has its stage
     record = world.next_round()
     assert "c3" in record.profiles

@@ -1,4 +1,4 @@
-"""Flowing rounds in virtual time. Each world also checks the rules that `benchmarks/open/flow_world.py` names."""
+"""Flowing rounds in virtual time. Each world also checks the rules that `flow_seeds.py` names."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from actors.steps.core import effects, events
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived, PassLog
-from benchmarks.open import flow_world
-from benchmarks.open.flow_world import FlowWorld, OpenStepWorld
 from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.steps import flow_seeds
+from orchestrator.simulation.steps.flow_seeds import FlowWorld
+from orchestrator.simulation.steps.open_world import OpenStepWorld
 from sharding.config import AveragingConfig
 from tests.effort import some_seeds
 
@@ -286,4 +287,4 @@ def test_rounds_stay_exact_where_they_cannot_flow(changes):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some_seeds(12))
 def test_seeded_faults(seed):
-    assert flow_world.one(seed)["ended: all committed"]
+    assert flow_seeds.one(seed)["ended: all committed"]

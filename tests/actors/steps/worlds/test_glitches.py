@@ -14,7 +14,8 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.member.glitches import FIRST_SUSPENSION, MAX_ACCUSED, MAX_STRIKES
 from actors.steps.pipeline.messages import Backward, Forward, Glitched, NotFiniteReceived
-from benchmarks.open.flow_world import FlowWorld, OpenStepWorld
+from orchestrator.simulation.steps.flow_seeds import FlowWorld
+from orchestrator.simulation.steps.open_world import OpenStepWorld
 from orchestrator.simulation.steps.world import StepWorld
 from sharding.config import AveragingConfig
 

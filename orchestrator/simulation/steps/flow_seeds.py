@@ -1,6 +1,6 @@
 """Flowing rounds of the step protocol alone, with the exact model and seeded faults.
 
-    python -m benchmarks.open.flow_world [--seeds N] [--first K]
+    python -m orchestrator.simulation.steps.flow_seeds [--seeds N] [--first K]
 
 Beside the invariants of every `StepWorld`, nothing is computed twice, no gradient is more than one inner step old, and
 a record's trace names the weights that each pass has really met.
@@ -11,114 +11,23 @@ from __future__ import annotations
 import random
 import sys
 from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.round_trace import RoundTrace, Timing
 from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup
+from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
-from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.shared.leader_phase import LeaderPhase
-from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds
+from orchestrator.simulation.steps.open_world import Member, OpenStepWorld
 from orchestrator.simulation.steps.seeds import play, random_faults, random_glitches
-from orchestrator.simulation.steps.world import StepWorld, few_for
+from orchestrator.simulation.steps.world import few_for
 from orchestrator.simulation.trace import Trace
-from orchestrator.simulation.world import Condition, Node
-from sharding.config import AveragingConfig, LayoutConfig
+from sharding.config import AveragingConfig
 from sharding.train_config import ScheduleName
 
-Member = Node[StepProtocol]
 FAULTS_S = 30.0
-
-
-class OpenStepWorld(StepWorld):
-    """Founders begin a run that reserves its last stage, and `contribute` adds a stranger.
-
-    Args:
-        founders: the founders with cards of each stage.
-        holders: as `layout.holders`.
-        changes: `moves` as `layout.rebalance`, and further arguments of `StepWorld`.
-    """
-
-    def __init__(self, seed: int, founders: Sequence[int], holders: int = 2, **changes: Any) -> None:
-        self.contributors: list[Member] = []
-        self.rounds: list[tuple[float, Decision]] = []
-        """The commits of rounds, each with its time."""
-        layout = LayoutConfig(
-            len(founders),
-            reserved_stages=[-1],
-            max_model_share=1.0,
-            rebalance=changes.pop("moves", False),
-            holders=holders,
-        )
-        changes.setdefault("averaging", AveragingConfig(4, growth=0, flowing=True))
-        changes.setdefault("steps", 10**6)
-        super().__init__(seed, founders, layout_config=layout, **changes)
-
-    def _setup_of(self, name: str) -> StepSetup:
-        return replace(self.setup, ticket=f"{name}/1", checkpoint_interval=0) if name[0] == "c" else self.setup
-
-    def contribute(self, count: int = 1) -> None:
-        """Let strangers with new keys come."""
-        for _ in range(count):
-            node = self.arrive(f"c{len(self.contributors)}")
-            self.peers.tickets[node.peer] = f"{node.name}/1"
-            self.contributors.append(node)
-        self.peers.review()
-
-    def contributors_of(self, stage: int) -> list[Member]:
-        """Return those of a stage that run."""
-        return [node for node in self.contributors if node.core.stage == stage and node.condition is Condition.UP]
-
-    @property
-    def leader(self) -> Member:
-        """The member that leads, or that should by the newest decision."""
-        newest = max(self.up(), key=lambda node: (node.core.context.paxos.slot, node.core.context.paxos.promised))
-        return self.nodes[newest.core.context.leader.peer_id]
-
-    @property
-    def is_averaging(self) -> bool:
-        """Whether the leader waits for averages."""
-        return self.leader.core.leader_phase is LeaderPhase.AVERAGE
-
-    def fault(self, kind: str, node: Member, seconds: float = 0.0, value: float = 0.0) -> None:
-        """Let a fault happen now."""
-        self.begin(WorldFault(self.now, kind, (node.name,), seconds, value))
-
-    def until(self, condition: Callable[[], object], seconds: float = 3600.0) -> None:
-        """Run until a condition holds. Raises Violation if it does not within this time."""
-        end = self.now + seconds
-        while not condition():
-            if self.now >= end or self.failures:
-                raise self.violation(f"the run does not get on: {self.failures or self.said[-5:]}")
-            self.run(self.setup.heartbeat_s / 16)
-
-    def next_round(self, seconds: float = 3600.0) -> CommitRecord:
-        """Run until another round is committed, and return its record."""
-        before = len(self.rounds)
-        self.until(lambda: len(self.rounds) > before, seconds)
-        record = self.rounds[before][1].record
-        assert record is not None
-        return record
-
-    def perform(self, node: Member, effect: Any) -> None:
-        """Note each round's commit."""
-        if type(effect) is effects.DecisionTaken:
-            decision = effect.proven.decision
-            is_new = not self.rounds or decision.slot > self.rounds[-1][1].slot
-            if is_new and decision.details is not None and not decision.finished:
-                self.rounds.append((self.now, decision))
-                self._round_committed(decision.details.record)
-        super().perform(node, effect)
-
-    def _round_committed(self, record: CommitRecord) -> None:
-        """Subclasses check the record."""
 
 
 class FlowWorld(OpenStepWorld):
