@@ -7,10 +7,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 
+from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.closed_run import differing_settings, with_steps, without_contributors
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.layouts.card_work import is_counted
+from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout
 from orchestrator.planning.layouts.placement import Placement
 from orchestrator.planning.layouts.search import best_placements, find_layouts, least_estimate
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -59,7 +61,7 @@ def lab_alone(plan: RunPlan) -> LabAlone | None:
     layouts = find_layouts(config, machines) if estimate < math.inf else []
     if not layouts:
         return None
-    best = layouts[0]
+    best = _with_best_depth(config, machines, layouts[0])
     layout = best.layout
     places = replace(
         config.layout, stages=layout.stages, replicas=layout.replicas, layers_per_stage=list(layout.layers)
@@ -79,6 +81,24 @@ def lab_alone(plan: RunPlan) -> LabAlone | None:
         tokens=tokens,
         batch=best.tokens,
     )
+
+
+def _with_best_depth(
+    config: RunConfig, machines: Sequence[PlannedParticipant], planned: PlannedLayout
+) -> PlannedLayout:
+    """Try more microbatches in flight. The estimate that has chosen their number misses the stalls of too few."""
+    forecasts = LayoutForecasts(config, machines)
+    layout = planned.layout
+    in_flight = schedule_of(layout.applied_to(config.train)).in_flight(layout.stages)
+    for more in range(in_flight + 2, 2 * layout.stages + 1, 2):
+        deeper = replace(layout, max_in_flight=more)
+        if not forecasts.fits_memory(deeper):
+            break
+        other = forecasts.forecast(deeper)
+        if other.tokens_per_s <= planned.tokens_per_s:
+            break
+        planned = other
+    return planned
 
 
 def days_alone(plan: RunPlan, alone: LabAlone, loss: float) -> float:
