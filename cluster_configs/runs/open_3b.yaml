@@ -57,7 +57,7 @@ train:
   steps: 80000
   num_microbatches: 512
   microbatch_size: 1
-  max_in_flight: 32  # about four for each stage, which keeps the uplinks busy
+  max_in_flight: 40  # five for each stage, which keeps the uplinks busy
   seq_len: 4096
   z_loss: 0.0001
   attention_logit_every: 16  # each replica measures one microbatch in this many steps

@@ -1,5 +1,5 @@
-# The design of open_3b.yaml for a lab of 20 cards, with 8 billion parameters. Plan first: homes with 20 Mbit/s,
-# as in this participants file, do not pay, and the plan names the uplink that would:
+# The design of open_3b.yaml for the same lab and crowd, with 8 billion parameters. It takes months, and homes need
+# 16 GB free on a card. Plan first, since the gain and the layout depend on the machines:
 #   tessera plan --config open_8b.yaml --participants open_8b.participants.yml
 # Then add your data.source, data.tokenizer and bucket. open_small.yaml has the same design, and runs on one machine.
 run_id: open-8b
@@ -14,13 +14,15 @@ model:
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
 layout:
-  stages: 10
-  replicas: 2  # the founders with a GPU. As contributors come, they move to the reserved stage
+  stages: 8  # one for each card of the lab
+  layers_per_stage: [11, 16, 16, 16, 16, 15, 15, 15]  # the first stage also has the embedding
+  replicas: 1  # the founders with a GPU. As contributors come, they move to the reserved stage
   holders: 2  # founders without a GPU, which keep the state of each open stage
   reserved_stages: [-1]  # no stranger gets it. Two founding sites need one each, such as [0, -1]
 public:
-  min_up_mbps: 100
+  min_up_mbps: 100  # a slower home costs more as a further replica than it computes
   min_tflops: 20
+  max_contributors: 56
   # The page that people share, and what it says of you:
   # page: s3://public-bucket/open-8b
   # url: https://example.org/open-8b/
@@ -55,7 +57,7 @@ train:
   steps: 120000
   num_microbatches: 1024
   microbatch_size: 1
-  max_in_flight: 40  # four for each stage, which keeps the uplinks busy
+  max_in_flight: 32  # about four for each stage, which keeps the uplinks busy
   seq_len: 4096
   z_loss: 0.0001
   attention_logit_every: 16  # each replica measures one microbatch in this many steps
@@ -78,8 +80,8 @@ checkpoint:
   # url: s3://bucket/folder
   # resume: ${checkpoint.url}
   keep_model: true  # without invitations, in outputs/models/
-  interval: 256  # founders upload about 20 GB a stage
-  # Damage may be noticed late, and the newest three cover eight hours. Together these take about 5 TB:
-  keep_every_n: 2560  # about one a day, if a step takes 40 s
+  interval: 256  # founders upload about 10 GB a stage
+  # Damage may be noticed late, and the newest three cover 18 hours. Together these take about 2.5 TB:
+  keep_every_n: 1024  # about one a day, if a step takes 85 s
   keep_hours: 672  # for four weeks
   trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

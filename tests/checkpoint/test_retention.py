@@ -104,7 +104,7 @@ def test_a_clean_up_reads_no_more_checkpoints_when_many_are_kept_for_ever(tmp_pa
 def test_the_shipped_open_run_keeps_checkpoints_that_are_days_and_weeks_old() -> None:
     rules = load(str(RUN_CONFIGS / "open_8b.yaml")).checkpoint
     policy = RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600)
-    step_s = 38  # as planned, with churn
+    step_s = 86  # as planned, with churn
     commits = range(rules.interval, 100_000, rules.interval)
     gone = outdated([listed(commit, created=commit * step_s) for commit in commits], policy, commits[-1] * step_s)
     days = [(commits[-1] - commit) * step_s / 86400 for commit in commits if CheckpointId(0, commit) not in gone]
