@@ -64,6 +64,8 @@ class Seating:
         self._joining_since = {name: self._joining_since.get(name, now) for name in joining(status)}
         stuck = {name for name, since in self._joining_since.items() if now - since > JOINING_S}
         stuck |= {entry.seat for entry in seated if entry.dismissal and now - entry.dismissed_at > LEAVING_S}
+        if status.level >= LINKS_LEVEL:  # a seat without work is offered at once, since its successor needs a round
+            stuck |= {entry.seat for entry in seated if entry.was_idle or (entry.limit_mbps and door.lack_of(entry))}
         door.look(now, room(self._config, status, stuck), present(status), banned)
         if status.phase == RunPhase.TRAINING and free_seats(self._config, status, stuck) <= 0:
             door.free_idle_seats(now)

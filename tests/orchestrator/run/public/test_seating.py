@@ -144,6 +144,16 @@ def test_a_seat_without_credit_is_freed_only_for_one_who_waits_and_is_not_retake
     assert not FullRun(Door(0, "door", 0, "start"), level=14).play(*[0] * 8)
 
 
+@pytest.mark.parametrize("level", [14, 15])
+def test_a_successor_begins_its_download_while_a_home_stands_by(door, level):
+    seating = Seating(shipped("public.max_contributors=1"))
+    (seat,) = answers(seating, door, 1, [home(0, 1000)])
+    record = commit_record(8, standing_by=((seat.name, 2 * MBIT),), thin_downlinks=(seat.name,))
+    (answer,) = answers(seating, door, 2, [home(1, 1000)], with_home(seat.name, latest=record, level=level))
+    assert isinstance(answer, Admitted) == (level == 15)
+    assert not door.dismissal_of(home(0))
+
+
 def test_a_newcomer_is_judged_by_whole_rounds_after_its_download(door):
     run = FullRun(door)
     assert not run.play(*[0] * int(JOINING_S / 400), members=1)
