@@ -54,9 +54,7 @@ class Qwen3Stage(nn.Module):
 
     def forward(self, x_BTD: Tensor, positions_BT: Tensor) -> Tensor:
         """transformers finds the documents in the positions, and builds their mask."""
-        mask = self._qwen3.create_causal_mask(
-            self._config, x_BTD, None, past_key_values=None, position_ids=positions_BT
-        )
+        mask = self._qwen3.create_causal_mask(self._config, x_BTD, None, None, position_ids=positions_BT)
         angles = self.rotary_emb(x_BTD, positions_BT)
         for layer in self.layers.values():
             x_BTD = layer(x_BTD, attention_mask=mask, position_embeddings=angles)

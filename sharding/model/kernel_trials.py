@@ -120,7 +120,7 @@ class KernelShapes:
 
 def results_of(kernel: Callable[..., Any], sample: Sample) -> tuple[Tensor, ...]:
     """Return a kernel's output, and its gradients for all arguments that want one."""
-    with torch.enable_grad():  # type: ignore[no-untyped-call]
+    with torch.enable_grad():
         y = kernel(*sample)
     if isinstance(y, tuple):
         return y

@@ -89,7 +89,7 @@ def test_a_pc_chooses_the_settings_with_which_it_fits(name, memory, card, offloa
     pc = Pc(memory, card)
     with door_of(name):
         assert pc.join() == 0
-        with pytest.raises(ConfigError, match=r"would fit with local.activation_checkpointing=true"):
+        with pytest.raises(ConfigError, match=r"would fit with local.activation_checkpointing=auto"):
             Pc(memory, card).join("local.activation_checkpointing=false", "local.kept_microbatches=0")
     assert pc.configs[0].local.offload == offload and pc.stages() == pc.configs[0].layout.stages - 1
     assert "a day to the disk" in pc.terminal.getvalue()

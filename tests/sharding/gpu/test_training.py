@@ -31,6 +31,8 @@ WORDS = {
     "cpu": {"offload": "cpu"},
     "disk": {"offload": "disk"},
     "recompute": {"activation_checkpointing": True},
+    "room": {"activation_checkpointing": "auto"},
+    "compiled": {"compile": True},
     "data": {"data_parallel": 2},
     "tensor": {"tensor_parallel": 2},
     "sequence": {"tensor_parallel": 2, "sequence_parallel": True},
@@ -55,7 +57,7 @@ GRID = [
         itertools.cycle(("", "local", "", "", "local", "local", "", "local", "", "", "local")),
     )
     if not (zero == "zero0" and offload)
-]
+] + ["data zero3 bf16 room compiled", "sequence recompute compiled", "zero3 cpu lora nf4 recompute compiled"]
 
 
 @pytest.fixture(scope="module")
