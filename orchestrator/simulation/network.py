@@ -333,7 +333,8 @@ class Network:
         if source is not None and source is target:
             links = self._inside[sender][0], self._inside[receiver][1]
             return list(links) if source.inside_bytes_per_s < math.inf else []
-        return [link for link in (source and source.up, target and target.down) if link is not None]
+        uplink = [source.up] if source else []
+        return [*uplink, target.down] if target else uplink
 
     def _delay_s(self, sender: str, receiver: str, quality: Quality) -> float:
         source = self.sites.get(sender)
