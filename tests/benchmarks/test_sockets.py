@@ -16,10 +16,10 @@ from benchmarks.open.sockets.rounds import Round
 from benchmarks.testbed.netlab import router
 
 
-def rounds(*times, without_homes=1):
+def rounds(*times, without_homes=1, steps=8):
     homes = {f"home-{number}": 1 for number in range(study.HOMES)}
     return [
-        Round(at, 0.0, 0.0, homes if place >= without_homes else {}, {"card": 2.0}, {})
+        Round(at, steps, 0.0, 0.0, homes if place >= without_homes else {}, {"card": 2.0}, {})
         for place, at in enumerate(times)
     ]
 
@@ -28,6 +28,8 @@ def test_rounds_are_compared_one_by_one_after_the_first_with_all_homes():
     real = rounds(5, 9, 50, 60, 70, 80, without_homes=2)
     assert not study.is_enough(real[:-1])
     assert study.largest_error(real, rounds(1, 2, 10, 22, 32)) == pytest.approx(0.2), "errors do not cancel"
+    with pytest.raises(ValueError, match="steps"):
+        study.largest_error(real, rounds(1, 2, 12, 22, 32, steps=7))
 
 
 def test_loads_are_those_of_the_compared_rounds():

@@ -12,6 +12,7 @@ class Round:
     """A committed round, real or virtual."""
 
     committed_at: float
+    steps: int
     work_s: float
     """The time from its first plan until the pipeline was drained."""
     dropped_share: float
@@ -27,6 +28,7 @@ class Round:
         """Return the round of a record."""
         return cls(
             committed_at,
+            record.commit - record.step,
             record.work_seconds,
             record.dropped_tokens / (record.tokens + record.dropped_tokens),
             {name: len(indices) for name, indices in record.work.items()},

@@ -52,13 +52,15 @@ class Case:
             path = Path(folder) / "participants.yml"
             path.write_text(yaml.safe_dump(machines))
             run = OpenRun.load(str(CONFIG), str(path))
-        return replace(run, stages=[replace(sizes, state=FP32 * STATE.elements) for sizes in run.stages])
+        # Paced shards have hardly any state, and write no checkpoints, at which rounds would have to end.
+        stages = [replace(sizes, state=FP32 * STATE.elements) for sizes in run.stages]
+        return replace(run, stages=stages, setup=replace(run.setup, checkpoint_interval=0))
 
 
 CASES = {
     "lab_downlink": Case("the lab's downlink", lab_down_mbps=10.0),
     "home_uplink": Case("a home's uplink", home_up_mbps=3.0),
-    "cards": Case("a card", home_tflops=0.016),
+    "cards": Case("a card", home_tflops=0.008),
 }
 
 
@@ -83,7 +85,13 @@ def round_seconds(rounds: Sequence[Round]) -> list[float]:
 
 
 def largest_error(real: Sequence[Round], virtual: Sequence[Round]) -> float:
-    """Return the largest difference between the times of two rounds in the same place, as a share of the real one."""
+    """Return the largest difference between the times of two rounds in the same place, as a share of the real one.
+
+    Raises ValueError if they have not had the same number of steps.
+    """
+    real_steps, virtual_steps = ([one.steps for _, one in compared(rounds)] for rounds in (real, virtual))
+    if real_steps != virtual_steps:
+        raise ValueError(f"The real rounds have {real_steps} steps, and the virtual ones {virtual_steps}.")
     pairs = zip(round_seconds(real), round_seconds(virtual), strict=True)
     return max(abs(virtual_s / real_s - 1) for real_s, virtual_s in pairs)
 
