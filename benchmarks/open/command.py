@@ -7,6 +7,7 @@ import sys
 
 from benchmarks.open import garbage, journey, losses, predicted, real_size, rough, unattended
 from benchmarks.open.long_round import LongRound
+from benchmarks.open.sockets import study as sockets
 
 ROUNDS = {"": (300, 8, 2048, 128), "_1000_members": (1000, 8, 2048, 32)}
 """Suffix of the figures -> members, stages, microbatches of a step, and steps of a round."""
@@ -31,6 +32,7 @@ PARTS = {
     "messages": _messages,
     "virtual": rough.churn_figures,
     "rough": rough.figures,
+    "sockets": sockets.figures,
     "real-size": real_size.figures,
     "losses": losses.figures,
     "garbage": garbage.figures,

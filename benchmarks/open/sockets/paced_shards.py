@@ -117,7 +117,7 @@ class PacedShards:
         loop = asyncio.get_running_loop()
         done: asyncio.Future[T] = loop.create_future()
         self._free_at = max(loop.time(), self._free_at) + max(seconds, 1e-6)  # timers of equal times have no order
-        loop.call_at(self._free_at, lambda: done.cancelled() or done.set_result(result))
+        loop.call_at(self._free_at, lambda: None if done.cancelled() else done.set_result(result))
         return done
 
     def _message(self, direction: Direction) -> tuple[Array, ...]:
