@@ -115,6 +115,10 @@ class _Machine:
     own_shares: tuple[float, float] = (1.0, 1.0)
     """The parts of these times that slow peers do not explain."""
     jobs: int = 0
+    computing_s: float = 0.0
+    """The time of its passes since its last profile."""
+    profiled: tuple[float, float] = (0.0, 0.0)
+    """The time of its uplink and its downlink at that profile."""
     host_free_at: float = 0.0
     fresh: set[tuple[int, int]] = field(default_factory=set)
     """Step and index of the forward passes since its last inner step."""
@@ -125,9 +129,19 @@ class _Machine:
         """Return what a participant's profiler measures of its links in a round."""
         up = self.uploads.bytes_per_s()
         down = self.downloads.limit_bytes_per_s()
+        profile = StepProfile(
+            seconds=1.0,
+            forward=self.computing_s,
+            up_bytes_per_s=up,
+            down_bytes_per_s=down,
+            sending=self.uploads.seconds - self.profiled[0],
+            receiving=self.downloads.seconds - self.profiled[1],
+        )
+        self.computing_s = 0.0
+        self.profiled = (self.uploads.seconds, self.downloads.seconds)
         self.uploads.fade()
         self.downloads.fade()
-        return StepProfile(seconds=1.0, up_bytes_per_s=up, down_bytes_per_s=down)
+        return profile
 
 
 class OpenRunWorld(OpenStepWorld):
@@ -471,6 +485,7 @@ class OpenRunWorld(OpenStepWorld):
         machine.jobs += 1
         up_s = machine.uploading_s * machine.own_shares[0]
         down_s = machine.downloading_s * machine.own_shares[1]
+        machine.computing_s += event.seconds
         machine.uploading_s = machine.downloading_s = 0.0
         return events.Computed(
             job, event.tensors, 1.0, event.seconds, up_s, down_s, event.size, not_finite=event.not_finite

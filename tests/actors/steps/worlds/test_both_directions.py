@@ -1,0 +1,74 @@
+"""Thin downlinks, and what the status says bounds a run, in flowing rounds in virtual time."""
+
+from dataclasses import replace
+
+import pytest
+
+from actors.interface.status import ContributorStatus, MeshStatus, RunPhase
+from actors.steps.core.useful_uplink import MBIT
+from benchmarks.open.world import OpenRunWorld
+from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
+from tests.actors.steps.worlds.small_runs import home, small_run
+
+pytestmark = pytest.mark.slow
+
+
+def settled(homes, stages=2, microbatch_s=2.0, **sizes):
+    world = OpenRunWorld(small_run((microbatch_s,) * stages, **sizes), founders=[0] * (stages - 1) + [2])
+    world.until(lambda: all(node.core.started for node in world.up()))
+    for machine in homes:
+        world.seat(machine)
+    for _ in range(2):
+        world.next_round()
+    return world
+
+
+@pytest.mark.parametrize(("mbit", "said"), [(40, "Its downlink has 4"), (8, "link")])
+def test_a_home_whose_downlink_falls_slows_nobody_hears_why_and_comes_back(mbit, said):
+    world = settled([home(200)] * 5, boundary=5e6)
+    world.next_round()
+    clean = world.speed()
+    world.site("c0").down.rate = mbit * MBIT
+    for _ in range(3):
+        record = world.next_round()
+    assert not record.work.get("c0")
+    assert world.speed() >= 0.95 * clean
+    told = [(name, text) for _, name, kind, text in world.said if kind == "left-out" and name.startswith("c")]
+    assert {name for name, _ in told} == {"c0"}
+    assert said in told[0][1]
+    world.site("c0").down.rate = 1000 * MBIT
+    assert any(world.next_round().work.get("c0") for _ in range(4))
+
+
+@pytest.mark.parametrize(
+    ("up", "down", "lab", "named"),
+    [
+        (200, 1000, {}, "the cards of stage 2"),
+        (5, 1000, {}, "the uplinks of c"),
+        (200, 5, {}, "the downlinks of c"),
+        (200, 1000, {"down": 15}, "the lab's downlink"),
+        (200, 1000, {"up": 15}, "the lab's uplink"),
+    ],
+)
+def test_the_status_names_what_bounds_the_work(up, down, lab, named):
+    world = settled([home(up, down)] * 6, 3, boundary=4e6, part=1e6, chunks=8)
+    for direction, mbit in lab.items():
+        getattr(world.site("lab"), direction).rate = mbit * MBIT
+    for _ in range(2 if lab else 0):
+        world.next_round()
+    homes = tuple(ContributorStatus(node.name, "", 0) for node in world.contributors)
+    status = MeshStatus("", RunPhase.TRAINING, 0, 0, 0, "", "", (), (), (), {}, contributors=homes)
+    assert round_bottleneck(replace(status, latest=world.rounds[-1][1].record)).sentence.startswith(
+        f"Bottleneck: {named}"
+    )
+
+
+def test_the_leader_measures_long_trips_and_what_the_labs_link_has_carried():
+    far = home(200)
+    far = replace(far, connection=replace(far.connection, delay_s=1.0))
+    world = settled([far] * 2, microbatch_s=0.05, part=1e5, chunks=8)
+    record = world.next_round()
+    speeds = world.leader.core.context.speeds
+    assert 0.8 < speeds.transit_s < 2.5  # a round trip to the lab takes a second
+    (peak,) = speeds.site_peaks.values()
+    assert peak == pytest.approx(record.tokens / record.work_seconds, rel=0.2)
