@@ -119,8 +119,6 @@ class LedRound:
     stalls: Counter[str] = field(default_factory=Counter)
     """Replica -> the attempts that were given up because of it."""
     founders_ready_at: float | None = None
-    first_ready_at: dict[int, float] = field(default_factory=dict)
-    """Stage -> when the first of its members had the average."""
     refused: set[tuple[int, PlanNumber]] = field(default_factory=set)
     """The stages and attempts that a founder has refused. None of their chunks is kept."""
     handovers: int = 0
@@ -129,6 +127,8 @@ class LedRound:
     handover_due: float = -math.inf
     is_cut_off: bool = False
     """Whether the round has waited for the leader's link, and has not gone on since."""
+    first_ready_at: dict[int, float] = field(default_factory=dict)
+    """Stage -> when the first of its members had the average."""
 
 
 class FlowMemory(Part):
