@@ -6,13 +6,11 @@ import math
 import sys
 import tempfile
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from statistics import fmean, harmonic_mean
 
 import yaml
 
-from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.loading import given_keys, load
 from orchestrator.installation.run_configs import MIXED_CROWD, OPEN_PARTICIPANTS, RUN_CONFIGS
 from orchestrator.planning.break_even import paying_uplink
@@ -21,8 +19,7 @@ from orchestrator.planning.command import make_plan
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.gain import Gain, days_to_loss, gain_over_lab
 from orchestrator.planning.lab_alone import lab_alone
-from orchestrator.planning.lab_needs import lab_needs, state_bytes
-from orchestrator.planning.layouts.placement import stages_of
+from orchestrator.planning.lab_needs import lab_needs
 from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings
 from orchestrator.planning.run_plan import RunPlan
@@ -59,82 +56,6 @@ def _plan(config: str, machines: object, fastest: bool = False) -> RunPlan:
     load(config, printed.split())
     sys.stderr.write(f"{plan.best.tokens_per_s:,.0f} tokens/s with {len(plan.best.members)} machines: {printed}\n")
     return plan
-
-
-@dataclass(frozen=True)
-class PlanNumbers:
-    """What a world in virtual time needs to run a plan. Bytes are those of tensors, without checks.
-
-    The plan takes links to carry their Mbit/s over `shaping.OVERHEAD`.
-    """
-
-    replicas: tuple[int, ...]
-    """The machines that compute each stage. The last stage has the lab's."""
-    founder_cards: int
-    holders: int
-    """The holders of each open stage."""
-    microbatches: int
-    """The microbatches of a step."""
-    microbatch_tokens: int
-    max_in_flight: int
-    interval: int
-    forward_bytes: float
-    """The activation of a microbatch at a boundary."""
-    backward_bytes: float
-    """Its gradient."""
-    microbatch_s: tuple[float, ...]
-    """For each stage, the time in which a card of mean speed computes a microbatch, forward and backward."""
-    update_s: float
-    """The time for which every step pauses for its inner update, with its share of the outer one."""
-    average_bytes: tuple[float, ...]
-    """The size of each stage's average."""
-    state_bytes: tuple[int, ...]
-    """The size of the state that a newcomer to each stage fetches."""
-    work_s: float
-    """The time of a round's microbatches."""
-    average_s: float
-    """The time of a round's average."""
-    tokens_per_s: float
-    """The speed while nobody leaves."""
-    tokens_per_s_with_churn: float
-    home_up: float
-    """The mean uplink in the open stages, in bytes per second."""
-    home_down: float
-
-    @property
-    def stages(self) -> int:
-        """The number of stages."""
-        return len(self.replicas)
-
-
-def plan_numbers(plan: RunPlan | None = None) -> PlanNumbers:
-    """Return the numbers of a plan that has a lab; by default of the shipped one, which takes seconds."""
-    plan = plan or mixed_crowd()
-    best = plan.best
-    layout = best.layout
-    step = best.step
-    links = [step.replicas[at].connection for group in step.stages[:-1] for at in group]
-    return PlanNumbers(
-        replicas=tuple(map(len, layout.groups)),
-        founder_cards=lab_needs(plan).machines,
-        holders=plan.chosen.layout.holders,
-        microbatches=layout.num_microbatches,
-        microbatch_tokens=best.tokens // layout.num_microbatches,
-        max_in_flight=schedule_of(layout.applied_to(plan.chosen.train)).in_flight(layout.stages),
-        interval=plan.chosen.averaging.interval,
-        forward_bytes=step.boundaries[0].forward,
-        backward_bytes=step.boundaries[0].backward,
-        microbatch_s=tuple(harmonic_mean(step.replicas[at].microbatch_s for at in group) for group in step.stages),
-        update_s=step.update_s,
-        average_bytes=tuple(step.gradient_bytes),
-        state_bytes=tuple(state_bytes(plan, stage) for stage in stages_of(layout.layers)),
-        work_s=best.forecast.pipeline.seconds * step.round_steps,
-        average_s=best.forecast.averaging_s * step.round_steps,
-        tokens_per_s=best.tokens_per_s,
-        tokens_per_s_with_churn=best.tokens_per_s * best.goodput,
-        home_up=fmean(link.up for link in links),
-        home_down=fmean(link.down for link in links),
-    )
 
 
 def _report_differences(config: str, plan: RunPlan) -> None:

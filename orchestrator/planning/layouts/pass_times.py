@@ -48,7 +48,7 @@ class PassTimes:
     def rates(self, stage: StageSpec) -> Floats:
         """Return about the most tokens/s that each participant's device reaches, with any size of microbatches."""
         costs = self._costs
-        rates = self._flops / costs.without_memory(stage).flops
+        rates: Floats = self._flops / costs.without_memory(stage).flops
         sequences = -(-LARGE_MICROBATCH // costs.seq_len)
         for (card, memory), numbers in self._by_card.items():
             work = costs.card_work(stage, costs.keeping(stage, memory, sequences=1), sequences)

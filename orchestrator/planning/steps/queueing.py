@@ -8,8 +8,9 @@ random, and every pass and message takes a fixed time. No constant here is fitte
 from __future__ import annotations
 
 import numpy as np
+import numpy.typing as npt
 
-from orchestrator.planning.layouts.placement import Floats
+Floats = npt.NDArray[np.float64]
 
 BISECTIONS = 14
 
@@ -24,7 +25,7 @@ def microbatch_interval_s(demands_s: Floats, unqueued_trip_s: Floats, in_flight:
     """
     others_s = demands_s * ((in_flight - 1) / in_flight)[:, None]  # no microbatch waits for itself
     too_short_s = np.maximum(demands_s.max(1), unqueued_trip_s / in_flight)
-    enough_s = too_short_s + demands_s.sum(1) / in_flight + unqueued_trip_s / in_flight
+    enough_s: Floats = too_short_s + demands_s.sum(1) / in_flight + unqueued_trip_s / in_flight
     for _ in range(BISECTIONS):
         interval_s = (too_short_s + enough_s) / 2
         busy = others_s / interval_s[:, None]

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from dataclasses import replace
 
 import pytest
 
 from actors.shards.home_fit import home_memory
-from benchmarks.open.predicted import SHIPPED, mixed_crowd, plan_numbers
+from benchmarks.open.predicted import SHIPPED, mixed_crowd
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.installation.import_path import ROOT
+from orchestrator.planning.gain import gain_over_lab
 from orchestrator.planning.improvements import improvements
 from orchestrator.planning.lab_alone import lab_alone
 from orchestrator.planning.lab_needs import contributor_needs
@@ -32,6 +35,9 @@ pytestmark = pytest.mark.slow
 
 KEPT = {"averaging.interval", "averaging.bits", "codec.ratio"}
 ALL_CHANNELS = ("codec.ratio=4", "codec.rotate=true")
+GAIN = re.compile(r"(\d\.\d\d) \((\d\.\d\d) to (\d\.\d\d)\) times as fast as the lab alone")
+SPEED_FACTOR = re.compile(r"(\d\.\d\d) times (?:its|the lab's) tokens a second")
+TOKEN_FACTOR = re.compile(r"needs (\d\.\d\d) times the tokens")
 FILE = """\
 lab:
   up_mbps: 500
@@ -188,7 +194,13 @@ def test_the_shipped_plan_fits_its_lab_and_all_its_settings_start():
     assert len(load_all_settings(found, [], SHIPPED)) >= 8
     assert load(SHIPPED, best_settings(found).split()) == load(SHIPPED), "its days are those of the config"
     assert found.configured is not None, "the lab has the founders that the config starts"
-    numbers = plan_numbers(found)
-    round_s = numbers.work_s + numbers.average_s + numbers.interval * numbers.update_s
-    tokens = numbers.interval * numbers.microbatches * numbers.microbatch_tokens
-    assert numbers.tokens_per_s_with_churn < numbers.tokens_per_s == pytest.approx(tokens / round_s, rel=0.01)
+    assert found.configured.tokens_per_s == pytest.approx(found.best.tokens_per_s), "its door seats the best homes"
+
+    gain = gain_over_lab(found, lab_alone(found))
+    for page in ("README.md", "docs/performance.md", "docs/howto/open_run.md"):
+        text = " ".join((ROOT / page).read_text().replace("*", "").split())
+        (written,) = set(GAIN.findall(text))
+        wanted = (gain.figure, gain.low, gain.high)
+        assert tuple(map(float, written)) == pytest.approx(wanted, abs=0.011), f"{page} should say {gain}"
+        for pattern, factor in ((SPEED_FACTOR, gain.speed_factor), (TOKEN_FACTOR, gain.token_factor)):
+            assert float(pattern.search(text)[1]) == pytest.approx(factor, abs=0.021), f"{page} should say {gain!r}"
