@@ -450,8 +450,11 @@ class Shard:
             return None
         spec = self._spec
         layout = gradient_layout(spec.model, spec.stage, spec.codec).of_length(len(exported.values))
+        format_ = RoundedFormat(layout, spec.averaging.bits, rounding.replicas)
+        if format_.regular_bytes != rounding.size:  # the engine's vector has another layout, so the host rounds it
+            return None
         room = np.empty(rounding.size, np.uint8) if room is None else room
-        round_on_card(exported, RoundedFormat(layout, spec.averaging.bits, rounding.replicas), rounding.key, room)
+        round_on_card(exported, format_, rounding.key, room)
         return room
 
     def _squares(self, part: Array, exported: ExportedPart | None = None) -> float:
