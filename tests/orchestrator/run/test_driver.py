@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import errno
 import io
 import json
@@ -13,6 +15,7 @@ import types
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray.exceptions
@@ -29,7 +32,8 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run import driver, site_ending
 from orchestrator.run.cluster.connection import ClusterUnreachableError
-from orchestrator.run.ending.errors import RunFailedError, TerminatedError
+from orchestrator.run.ending.errors import RunFailedError, StopRequestedError, TerminatedError
+from orchestrator.run.features import choice, site_kinds
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import check_unused
 from orchestrator.telemetry.report.report import Report
@@ -434,3 +438,42 @@ def test_a_run_that_lives_on_other_machines_of_the_cluster_keeps_its_files(
     with pytest.raises(ConfigError, match=r"^Run x is already under way on this Ray cluster\."):
         scene.run()
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
+
+
+def drive(scene: Scene, monkeypatch: pytest.MonkeyPatch, name: str, **mesh: bool) -> tuple[int, dict[str, Any]]:
+    """Run the driver of a machine with a ticket. Return the exit code, and how it has watched."""
+    config = load(None, [f"telemetry.output={scene.folder}", "run_id=x", "telemetry.ray_metrics=false"])
+    own = {"invitation_dir": str(scene.folder), "contacts": ("127.0.0.1:1",), "participants": (name,), "joins": True}
+    config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, **own, **mesh))
+    monitor = mock.Mock(side_effect=scene._monitor)
+    monkeypatch.setattr(driver, "RunMonitor", monitor)
+    monkeypatch.setattr(driver, "PeriodicRenewal", mock.Mock())
+    code = driver.Driver(config, scene.folder / "x", "tessera join", scene.console).run(config, [], None)
+    return code, monitor.call_args.kwargs
+
+
+@pytest.mark.slow
+def test_a_clubs_machine_shows_its_past_before_ray_and_waits_for_its_participant(scene, monkeypatch) -> None:
+    calls = mock.Mock(**{"member_trustee.return_value": contextlib.nullcontext()})
+    monkeypatch.setattr(site_kinds, "member_trustee", calls.member_trustee)
+    monkeypatch.setattr(site_kinds, "member_key", mock.Mock())
+    monkeypatch.setattr(choice, "MissedRecords", mock.Mock())
+    monkeypatch.setattr(Telemetry, "show_past", calls.show_past)
+    monkeypatch.setattr(driver, "connect_to_ray", calls.connect)
+    scene.results = [lambda: "stopped"]
+    code, watched = drive(scene, monkeypatch, "ann", hosted=True)
+    assert code == 130 and watched["is_patient"] and watched["rests"]
+    assert [call[0] for call in calls.mock_calls] == ["show_past", "connect", "member_trustee"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "is_contributor"), [("door_ann-0-12ab", True), ("ann", False)])
+def test_only_a_contributor_ends_without_leaving_or_naming_its_report(scene, monkeypatch, name, is_contributor) -> None:
+    leave = mock.Mock()
+    show_report = mock.Mock()
+    monkeypatch.setattr(site_ending.SiteEnding, "leave", leave)
+    monkeypatch.setattr(driver, "show_report", show_report)
+    scene.results = [raises(StopRequestedError())]
+    code, watched = drive(scene, monkeypatch, name)
+    assert code == 130 and not watched["is_patient"] and watched["rests"] == is_contributor
+    assert leave.called == show_report.called != is_contributor
