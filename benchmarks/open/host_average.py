@@ -1,6 +1,6 @@
 """One member's side of an average, without a network. As a script, it prints the host's seconds for each parameter.
 
-It uses only names that version 0.8.0 has, so it also runs with that release's folder as PYTHONPATH.
+It uses only names that version 0.9.0 has, so it also runs with that release's folder as PYTHONPATH.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from functools import cached_property
 
 import numpy as np
 
-from actors.steps.averaging.formats import AverageFormat, ExactFormat, squares_of
+from actors.steps.averaging.formats import AverageFormat, ExactFormat, RoundedFormat, squares_of
 from actors.steps.averaging.grid import Grid
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
@@ -323,11 +323,15 @@ class AllReduce:
 
     def _finish(self, chunk: int, result: Chunk) -> bool:
         """Take the sum of a chunk. Return False if it is not finite because of others."""
-        values = self._format.values(chunk, result)
+        place = self.average[self._format.span(chunk)]
+        # That saves a copy. A sum that is not finite must not replace the own values before they are judged.
+        is_written = isinstance(self._format, RoundedFormat) and self._format.write_if_finite(chunk, result, place)
+        values = place if is_written else self._format.values(chunk, result)
         with np.errstate(invalid="ignore"):
             self._squares[chunk] = squares_of(self._format, values)
         spoilt = not math.isfinite(self._squares[chunk]) and self._is_finite
-        self.average[self._format.span(chunk)] = values
+        if not is_written:
+            place[:] = values
         self._digests[chunk] = digest(result)
         if self._format.rounds:
             self._codes[chunk] = result.copy()  # a link is not read while too many of its messages are kept

@@ -14,7 +14,15 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.averaging.rounding import Bytes, compiled_squares, decode, encode, encoded_size, pays_to_compile
+from actors.steps.averaging.rounding import (
+    Bytes,
+    compiled_squares,
+    decode,
+    encode,
+    encoded_size,
+    is_surely_finite,
+    pays_to_compile,
+)
 from actors.steps.core.arrays import CHUNK, Chunk, Float32, chunk_size, largest_chunk, sum_of_squares
 from actors.steps.core.setup import StepSetup
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
@@ -168,6 +176,15 @@ class RoundedFormat:
             for other_BM in terms_TBM[1:]:
                 x_BM += other_BM
         return x_BM.reshape(-1) if (used_BM := self._used(chunk)) is None else x_BM[used_BM]
+
+    def write_if_finite(self, chunk: int, array: Chunk, out: Float32) -> bool:
+        """Decode bytes that fit straight into `out`, if they are one term of full blocks, and surely finite."""
+        blocks = len(self._blocks_of(chunk))
+        is_plain = len(out) == BLOCK * blocks and len(array) == encoded_size(blocks, self.bits)
+        if not (self.is_compiled and is_plain and out.flags.c_contiguous and is_surely_finite(array, blocks)):
+            return False
+        decode(array, self.bits, out.reshape(blocks, BLOCK), compiled=True)
+        return True
 
     def add(self, chunk: int, arrays: Sequence[Chunk]) -> Chunk:
         """Return bytes for the sum of two others: both of them, unless they are exact."""

@@ -101,6 +101,12 @@ def decode(data: Bytes, bits: int, out_BM: Float32, *, compiled: bool = False) -
             restore(codes, signs, bits, scales_B[blocks], out_BM[blocks])
 
 
+def is_surely_finite(data: Bytes, blocks: int) -> bool:
+    """Whether the scales of these blocks are so small that any codes decode to finite values."""
+    scales_B = _from_bfloat16(data[SEED_BYTES : SEED_BYTES + 2 * blocks])
+    return bool((np.abs(scales_B) < 2.0**100).all())
+
+
 def write_seed(data: Bytes, key: object) -> None:
     """Begin the bytes of some blocks with the seed of their signs."""
     data[:SEED_BYTES] = np.frombuffer(blake3(repr(key).encode()).digest(length=SEED_BYTES), np.uint8)

@@ -14,7 +14,9 @@ from actors.shards.storage.part_saver import _with_empty_averages, saved_invento
 from actors.shards.storage.state_saver import snapshot_folder
 from actors.shards.storage.stored_rounds import store_round
 from actors.steps.averaging import rounding
+from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import RoundedFormat, decoded
+from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.core import effects, events
 from checkpoint.states import snapshot_folder as folders
 from checkpoint.states.shared_state import LiveState, ProvidedState
@@ -22,7 +24,7 @@ from checkpoint.states.state_file import open_state
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
 from sharding.codecs.coefficients.prediction import Prediction
-from sharding.codecs.gradient_layout import gradient_layout
+from sharding.codecs.gradient_layout import GradientLayout, gradient_layout
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.optimizers import outer
 from sharding.sections import Sections
@@ -170,6 +172,20 @@ def test_the_kernels_for_sixteen_blocks_have_the_bits_of_those_for_any_number(mo
     assert results() == in_lanes and not rounding.why_not_compiled()
     wide = x[1000:1100].reshape(-1)
     assert rounding.compiled_squares(wide) == pytest.approx(np.square(wide, dtype=np.float64).sum(), rel=1e-12)
+
+
+@pytest.mark.parametrize("size", [1.0, 1e36, np.inf])
+def test_a_large_stage_decodes_sums_in_place_and_still_names_who_has_spoilt_one(size):
+    format_ = RoundedFormat(GradientLayout(((1, 4096), (1, 70)), sums=5), 4, 3)
+    format_.is_compiled = True
+    values = np.random.default_rng(0).standard_normal(format_.length, np.float32)
+    reduce = AllReduce("abc", "a", values.copy(), in_place=True, format_=format_)
+    for chunk in (chunk for chunk in range(format_.count) if reduce.owner(chunk) != "a"):
+        span = format_.span(chunk)
+        sent = format_.encode(chunk, values[span] * np.float32(size), 0)
+        reduce.receive(reduce.owner(chunk), AllReducePhase.GATHER, chunk, sent)
+        assert reduce.average[span].tobytes() == format_.values(chunk, sent).tobytes()
+        assert reduce.spoilt_by == (reduce.owner(chunk) if size == np.inf else "")
 
 
 def test_the_compiled_outer_step_has_numpys_bits(monkeypatch):
