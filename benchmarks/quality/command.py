@@ -21,6 +21,7 @@ OUTPUT = Path("outputs/bench-quality")
 RECIPES = "recipes"
 VARIANTS = "variants"
 """The names of the two parts of the study of rounds, for `--only`."""
+RESERVED_STAGE = "reserved-stage"
 
 
 def options(parser: argparse.ArgumentParser) -> None:
@@ -53,13 +54,14 @@ def _check_names(only: list[str] | None, known: Collection[str]) -> None:
 
 def _open_study(given: argparse.Namespace) -> dict[str, float]:
     from benchmarks.quality.open_run import recipes
+    from benchmarks.quality.open_run.reserved_stage import reserved_stage_figures
     from benchmarks.quality.open_run.rounds_report import rounds_figures, show_variants
     from benchmarks.quality.open_run.study import trainer
     from sharding.zero.heap import keep_heap
 
     designs = trial_arms(study_scale()) | other_arms(study_scale())
-    _check_names(given.only, [RECIPES, VARIANTS, *designs])
-    wanted = set(given.only or (RECIPES, VARIANTS, *designs))
+    _check_names(given.only, [RECIPES, VARIANTS, RESERVED_STAGE, *designs])
+    wanted = set(given.only or (RECIPES, VARIANTS, RESERVED_STAGE, *designs))
     show_stored = given.stored or given.minutes <= 0
     cache = ResultCache((given.folder or (PUBLISHED if show_stored else OUTPUT)) / "open", show_stored=show_stored)
     deadline = time.monotonic() + 60 * given.minutes
@@ -70,6 +72,9 @@ def _open_study(given: argparse.Namespace) -> dict[str, float]:
     figures = rounds_figures(scale, train, Console()) if RECIPES in wanted else {}
     if VARIANTS in wanted:
         show_variants(scale, train, Console())
+    if RESERVED_STAGE in wanted:
+        may_train = not show_stored and time.monotonic() < deadline
+        figures |= reserved_stage_figures(cache, study_scale(given.width or WIDTH), Console(), may_train=may_train)
     if wanted & designs.keys():
         figures |= _designs(given, cache, deadline)
     return figures | cache.report()

@@ -19,6 +19,7 @@ from benchmarks.quality.training import speeches
 from benchmarks.result_cache import ResultCache
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.config.run_config import RunConfig
+from orchestrator.data.config import DataConfig
 from orchestrator.installation.import_path import ROOT
 from orchestrator.planning.closed_run import differing_settings
 from orchestrator.run.preparation.resolve import resolve_data
@@ -26,13 +27,13 @@ from orchestrator.trial.arms import Arm
 from orchestrator.trial.results import Trained
 from orchestrator.trial.scale import Scale
 from orchestrator.trial.text import TrialText
-from orchestrator.trial.training import train_arm
+from orchestrator.trial.training import ExactModel, train_arm
 from orchestrator.trial.tuning import Train
 from tessera.registry import in_this_process
 
 
-def _key(arm: Arm) -> tuple[str, list[str]]:
-    """Arms with equal settings share one training, whatever their labels are."""
+def key_of(arm: Arm) -> tuple[str, list[str]]:
+    """Return an arm's name and settings in the cache. Arms with equal settings share one training."""
     kind = PROJECTED if arm.label.startswith(PROJECTED) else arm.role
     return kind, [f"{key}={value}" for key, value in differing_settings(RunConfig(), arm.config).items()]
 
@@ -41,18 +42,24 @@ def finished(cache: ResultCache, arms: Mapping[str, Arm]) -> dict[str, Trained]:
     """Return the results that the cache has, by name."""
     found = {}
     for name, arm in arms.items():
-        if path := cache.find(*_key(arm)):
+        if path := cache.find(*key_of(arm)):
             found[name] = replace(TypeAdapter(Trained).validate_json(path.read_bytes()), label=arm.label)
     return found
 
 
+def study_data(cache: ResultCache, scale: Scale) -> DataConfig:
+    """Write the study's text beside its results, and return the settings that train on it."""
+    cache.folder.mkdir(parents=True, exist_ok=True)
+    return TrialText(shipped(f"data.source={speeches()}")).written(cache.folder, scale)
+
+
 def train_missing(cache: ResultCache, scale: Scale, arms: Mapping[str, Arm], deadline: float) -> None:
     """Train what neither the cache nor another process has. No training begins after `deadline`."""
-    cache.folder.mkdir(parents=True, exist_ok=True)
-    data = TrialText(shipped(f"data.source={speeches()}")).written(cache.folder, scale)
-    runpy.run_path(str(ROOT / "examples" / "learned_projection.py"))  # it registers its codec
+    data = study_data(cache, scale)
+    for example in ("learned_projection", "soap"):
+        runpy.run_path(str(ROOT / "examples" / f"{example}.py"))  # each registers its method
     for arm in arms.values():
-        path = cache.path(*_key(arm))
+        path = cache.path(*key_of(arm))
         lock = FileLock(path.with_suffix(".lock"))
         if time.monotonic() < deadline and not path.exists() and lock.acquire():
             try:
@@ -80,12 +87,17 @@ def trainer(cache: ResultCache, scale: Scale, deadline: float) -> Train:
     return train
 
 
+def train_with_bar(arm: Arm, state_file: Path, model: ExactModel | None = None) -> Trained:
+    """Train an arm whose config has its data, and show the progress."""
+    with Progress(console=Console(stderr=True), transient=True) as progress:
+        bar = progress.add_task(arm.label, total=arm.config.train.steps)
+        return train_arm(arm, "cpu", state_file, lambda steps: progress.update(bar, completed=steps), model)
+
+
 def _train(cache: ResultCache, arm: Arm, path: Path) -> None:
     began = time.process_time()
     state_file = path.with_suffix(".pt")
-    with Progress(console=Console(stderr=True), transient=True) as progress:
-        bar = progress.add_task(arm.label, total=arm.config.train.steps)
-        trained = train_arm(arm, "cpu", state_file, lambda steps: progress.update(bar, completed=steps))
+    trained = train_with_bar(arm, state_file)
     minutes = (time.process_time() - began) / 60
     cache.store(path, lambda file: file.write_text(json.dumps(asdict(trained) | {"core_minutes": minutes}) + "\n"))
     state_file.unlink(missing_ok=True)
