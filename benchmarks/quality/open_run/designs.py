@@ -20,6 +20,9 @@ RELEASED_RECIPE = (
 """The rounds of version 0.9. The designs keep them, so that another recipe does not outdate their trainings."""
 PROJECTED = "projected"
 PROJECTED_SHARE = 1 / 3
+SOAP = "soap"
+EXAMPLES = {PROJECTED: "learned_projection.py", SOAP: "soap.py"}
+"""A training whose label begins with such a name uses that example, whose hash thus stays out of the stored names."""
 DESIGNS = {
     "ratio-4": ("codec.ratio=4",),
     "ratio-6": ("codec.ratio=6",),
@@ -67,8 +70,11 @@ def other_arms(scale: Scale) -> dict[str, Arm]:
 
 
 def trained_config(arm: Arm) -> RunConfig:
-    """Return an arm's config. A `PROJECTED` one gets examples/learned_projection.py, with its bits for a sent value."""
+    """Return an arm's config. One of `EXAMPLES` gets its method: SOAP with one basis, or a projection."""
     config = arm.config
+    if arm.label.startswith(SOAP):
+        options = {"sides": 1, "beta1": config.optimizer.muon_momentum}
+        return replace(config, optimizer=replace(config.optimizer, name=SOAP, options=options))
     if not arm.label.startswith(PROJECTED):
         return config
     ratio = ratio_with_same_codes(config, round(PROJECTED_SHARE * config.model.hidden_size), config.train.seq_len)

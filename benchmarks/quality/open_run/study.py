@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from rich.console import Console
 from rich.progress import Progress
 
-from benchmarks.quality.open_run.designs import PROJECTED, shipped, trained_config
+from benchmarks.quality.open_run.designs import EXAMPLES, shipped, trained_config
 from benchmarks.quality.training import speeches
 from benchmarks.result_cache import ResultCache
 from checkpoint.storage.file_lock import FileLock
@@ -34,7 +34,7 @@ from tessera.registry import in_this_process
 
 def key_of(arm: Arm) -> tuple[str, list[str]]:
     """Return an arm's name and settings in the cache. Arms with equal settings share one training."""
-    kind = PROJECTED if arm.label.startswith(PROJECTED) else arm.role
+    kind = next(filter(arm.label.startswith, EXAMPLES), str(arm.role))
     return kind, [f"{key}={value}" for key, value in differing_settings(RunConfig(), arm.config).items()]
 
 
@@ -56,8 +56,8 @@ def study_data(cache: ResultCache, scale: Scale) -> DataConfig:
 def train_missing(cache: ResultCache, scale: Scale, arms: Mapping[str, Arm], deadline: float) -> None:
     """Train what neither the cache nor another process has. No training begins after `deadline`."""
     data = study_data(cache, scale)
-    for example in ("learned_projection", "soap"):
-        runpy.run_path(str(ROOT / "examples" / f"{example}.py"))  # each registers its method
+    for example in EXAMPLES.values():
+        runpy.run_path(str(ROOT / "examples" / example))  # each registers its method
     for arm in arms.values():
         path = cache.path(*key_of(arm))
         lock = FileLock(path.with_suffix(".lock"))
