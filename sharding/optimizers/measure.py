@@ -60,7 +60,7 @@ def _description(custom: CustomOptimizer, model: ModelConfig) -> dict[str, Any]:
     except PartError:
         raise
     except Exception as error:  # whatever the user's code raises
-        raise PartError(f"The {custom} fails in a trial step: {type(error).__name__}: {error}") from error
+        raise PartError(f"The {custom} fails on made-up gradients: {type(error).__name__}: {error}") from error
 
 
 def _state_layout(custom: CustomOptimizer) -> str:
@@ -69,7 +69,7 @@ def _state_layout(custom: CustomOptimizer) -> str:
     keys = []
     for name, parameter in parameters.items():
         if not parameter.isfinite().all():
-            raise PartError(f"The {custom} makes weights that are not finite within {TRIED_STEPS} trial steps.")
+            raise PartError(f"The {custom} makes weights that are not finite within {TRIED_STEPS} made-up steps.")
         state = dict(optimizer.state.get(parameter, {}))
         try:
             pack(state, TEXT_ROOM + custom.state_size(name, parameter.shape))

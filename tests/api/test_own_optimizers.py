@@ -106,7 +106,7 @@ def test_settings_that_cannot_work_are_refused(settings, sentence):
     ("part", "sentence"),
     [
         (lambda groups, lr: None, "must be a torch.optim.Optimizer"),
-        (partial(Keeping, kept=lambda weight, step: 1 / 0), "fails in a trial step: ZeroDivisionError"),
+        (partial(Keeping, kept=lambda weight, step: 1 / 0), "fails on made-up gradients: ZeroDivisionError"),
         (partial(Keeping, kept=lambda weight, step: weight.div_(0)), "not finite"),
         (partial(Keeping, kept=lambda weight, step: object()), "only tensors and plain values"),
         (partial(Keeping, kept=late), "state_size"),

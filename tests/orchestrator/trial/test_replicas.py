@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 class NAdam(torch.optim.NAdam):
-    """A custom optimizer. SOAP would not do, since the last bits decide its bases while it has seen few rows."""
+    """A custom optimizer. SOAP would not do: a last bit of its gradients moves its result by a hundredth."""
 
 
 def trained(kind, config):
