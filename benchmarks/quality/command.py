@@ -55,7 +55,7 @@ def _check_names(only: list[str] | None, known: Collection[str]) -> None:
 def _open_study(given: argparse.Namespace) -> dict[str, float]:
     from benchmarks.quality.open_run import recipes
     from benchmarks.quality.open_run.reserved_stage import reserved_stage_figures
-    from benchmarks.quality.open_run.rounds_report import rounds_figures, show_variants
+    from benchmarks.quality.open_run.rounds_report import rounds_figures, variant_figures
     from benchmarks.quality.open_run.study import trainer
     from sharding.zero.heap import keep_heap
 
@@ -71,7 +71,7 @@ def _open_study(given: argparse.Namespace) -> dict[str, float]:
     train = trainer(cache, scale, deadline)
     figures = rounds_figures(scale, train, Console()) if RECIPES in wanted else {}
     if VARIANTS in wanted:
-        show_variants(scale, train, Console())
+        figures |= variant_figures(scale, train, Console())
     if RESERVED_STAGE in wanted:
         may_train = not show_stored and time.monotonic() < deadline
         figures |= reserved_stage_figures(cache, study_scale(given.width or WIDTH), Console(), may_train=may_train)

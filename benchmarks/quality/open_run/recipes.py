@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
-from benchmarks.quality.open_run.designs import RELEASED_RECIPE, shipped
+from benchmarks.quality.open_run.designs import RELEASED_RECIPE, SOAP, shipped
 from orchestrator.trial.arms import Arm, Role, arms_of
 from orchestrator.trial.candidates import Candidate
 from orchestrator.trial.procedure import tune_candidate
@@ -24,10 +24,21 @@ SEEDS = (1, 2)
 RECIPES = {"token_factor_released": RELEASED_RECIPE, "token_factor": ()}
 """Figure -> the settings that differ from the shipped ones."""
 VARIANTS = (
-    *("averaging.outer_momentum=0.7", "averaging.outer_momentum=0.3", "averaging.interval=16"),
-    *("optimizer.muon_momentum=0.95", "averaging.outer_lr=1.4"),
+    (0.5, ()),
+    (1.0, ("averaging.interval=16",)),
+    (1.0, ("averaging.interval=2",)),
+    (1.0, ("averaging.outer_momentum=0.7",)),
+    (1.5, ("averaging.outer_momentum=0.2",)),
+    (1.0, ("averaging.outer_lr=1.4",)),
+    (0.5, ("averaging.outer_lr=2.0",)),
+    (2.0, ("averaging.outer_lr=0.6",)),
+    (1.0, ("averaging.outer_momentum=0.3", "averaging.outer_lr=1.4")),
+    (0.5, ("averaging.outer_lr=0.9", "averaging.outer_momentum=0.8")),
+    (1.0, ("optimizer.muon_momentum=0.95",)),
+    (1.0, ("optimizer.muon_momentum=0.5", "optimizer.beta1=0.5")),
+    (1.0, ("averaging.bits=32", "averaging.flowing=false")),
 )
-"""Each is one change of the released recipe."""
+"""Changes of the released recipe, each with a multiple of its best rate. A longer outer step gets a lower one."""
 
 
 @dataclass(frozen=True)
@@ -89,10 +100,14 @@ def token_factor(scale: Scale, control: Measured, recipe: Measured) -> TokenFact
     return Results(scale, [control.mean, reseeded, control.tuning.best]).token_factor(recipe.mean)
 
 
+def soap_arm(scale: Scale) -> Arm:
+    """Return the released rounds with SOAP in the place of Muon."""
+    return arm_of(Role.ROUNDS, SOAP, scale, *RELEASED_RECIPE)
+
+
 def variant_arms(scale: Scale, released: Tuning) -> Iterator[Arm]:
-    """Yield the trainings that look for a better recipe, with the first seed and the released recipe's best rate."""
-    common = (*RELEASED_RECIPE, f"train.seed={SEEDS[0]}")
-    arm = arm_of(Role.ROUNDS, "half the rate", scale, *common)
-    yield with_optimizer_settings(arm, {"lr": released.changes["lr"] / 2})
-    for setting in VARIANTS:
-        yield released.applied(arm_of(Role.ROUNDS, setting, scale, *common, setting))
+    """Yield the trainings that look for a better recipe, with the first seed."""
+    for multiple, settings in VARIANTS:
+        label = " ".join([f"{multiple:g} times the rate", *settings])
+        arm = arm_of(Role.ROUNDS, label, scale, *RELEASED_RECIPE, f"train.seed={SEEDS[0]}", *settings)
+        yield with_optimizer_settings(arm, {"lr": multiple * released.changes["lr"]})

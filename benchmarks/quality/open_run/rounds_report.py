@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from dataclasses import replace
 
 from rich.console import Console
 from rich.table import Table
@@ -12,13 +13,15 @@ from benchmarks.quality.open_run.recipes import (
     RECIPES,
     Measured,
     measured,
+    soap_arm,
     token_factor,
     tuned_control,
     tuned_recipe,
     variant_arms,
 )
 from benchmarks.quality.open_run.study import MissingError
-from orchestrator.trial.results import Trained
+from orchestrator.trial.arms import Role
+from orchestrator.trial.results import Results, Trained
 from orchestrator.trial.scale import Scale
 from orchestrator.trial.tuning import Train
 
@@ -42,16 +45,27 @@ def rounds_figures(scale: Scale, train: Train, console: Console) -> dict[str, fl
     return figures
 
 
-def show_variants(scale: Scale, train: Train, console: Console) -> None:
-    """Print the losses of the variants that exist or may be trained."""
-    table = Table("first seed", "loss", box=None, pad_edge=False)
+def variant_figures(scale: Scale, train: Train, console: Console) -> dict[str, float]:
+    """Print the variants that exist or may be trained, and return the token factor of SOAP."""
+    table = Table("variant of the released recipe", "losses", "token factor", box=None, pad_edge=False)
+    figures: dict[str, float] = {}
     with suppress(MissingError):
+        control = measured(*tuned_control(scale, train), train)
         released = measured(*tuned_recipe("released", RECIPES["token_factor_released"], scale, train), train)
-        table.add_row("released", _loss(released.by_seed[0]))
+        first, second = control.by_seed
+        first_seed = Results(scale, [first, replace(second, role=Role.RESEEDED), control.tuning.best])
+        table.add_row("released", _loss(released.by_seed[0]), str(first_seed.token_factor(released.by_seed[0])))
         for arm in variant_arms(scale, released.tuning):
             with suppress(MissingError):
-                table.add_row(arm.label, _loss(train(arm)))
+                trained = train(arm)
+                table.add_row(arm.label, _loss(trained), str(first_seed.token_factor(trained) or "not judged"))
+        soap = measured(soap_arm(scale), released.tuning, train)
+        factor = token_factor(scale, control, soap)
+        table.add_row("SOAP with one basis", ", ".join(map(_loss, soap.by_seed)), str(factor or "not judged"))
+        if factor is not None:
+            figures["token_factor_soap"] = factor.value
     console.print(table, "", highlight=False)
+    return figures
 
 
 def _cells(found: Measured) -> tuple[str, str]:
