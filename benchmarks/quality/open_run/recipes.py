@@ -105,6 +105,12 @@ def soap_arm(scale: Scale) -> Arm:
     return arm_of(Role.ROUNDS, SOAP, scale, *RELEASED_RECIPE)
 
 
+def exact_soap_arm(scale: Scale, soap: Tuning) -> Arm:
+    """Return the control that could explain SOAP's gain away: exact averages, with the first seed."""
+    settings = (*RELEASED_RECIPE, f"train.seed={SEEDS[0]}", "optimizer.muon_momentum=0.9")
+    return soap.applied(arm_of(Role.PLAIN, SOAP, scale, *settings))
+
+
 def variant_arms(scale: Scale, released: Tuning) -> Iterator[Arm]:
     """Yield the trainings that look for a better recipe, with the first seed."""
     for multiple, settings in VARIANTS:

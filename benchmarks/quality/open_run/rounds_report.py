@@ -12,6 +12,7 @@ from rich.table import Table
 from benchmarks.quality.open_run.recipes import (
     RECIPES,
     Measured,
+    exact_soap_arm,
     measured,
     soap_arm,
     token_factor,
@@ -64,6 +65,8 @@ def variant_figures(scale: Scale, train: Train, console: Console) -> dict[str, f
         table.add_row("SOAP with one basis", ", ".join(map(_loss, soap.by_seed)), str(factor or "not judged"))
         if factor is not None:
             figures["token_factor_soap"] = factor.value
+        exact = train(exact_soap_arm(scale, soap.tuning))
+        table.add_row("SOAP with exact averages", _loss(exact), str(first_seed.token_factor(exact) or "not judged"))
     console.print(table, "", highlight=False)
     return figures
 
