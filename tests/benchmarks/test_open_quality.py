@@ -13,6 +13,7 @@ from rich.console import Console
 from benchmarks.quality.open_run.designs import other_arms, shipped, study_scale, trained_config, trial_arms
 from benchmarks.quality.open_run.figures import figures_of
 from benchmarks.quality.open_run.recipes import rounds_scale
+from benchmarks.quality.open_run.reserved_stage import with_new_end
 from benchmarks.quality.open_run.rounds_report import rounds_figures
 from benchmarks.quality.open_run.study import finished, trainer
 from benchmarks.result_cache import PUBLISHED, ResultCache
@@ -22,6 +23,7 @@ from orchestrator.planning.worth.prices import BEST, MEASURED, WORST
 from orchestrator.trial.results import Results
 from orchestrator.trial.scale import size_of
 from orchestrator.trial.training import ExactModel
+from sharding.model.stage import whole_model
 from sharding.plan.codec_steps import Coding
 from tessera import registry
 
@@ -51,6 +53,19 @@ def test_flowing_rounds_cost_what_the_study_of_rounds_has_found_and_at_best_what
     assert figures["token_factor"] <= figures["token_factor_released"]
     assert figures["token_factor_low"] < MEASURED.local_steps_factor(shipped(), 8) < figures["token_factor_high"]
     assert [BEST.local_steps_factor(shipped(), replicas) for replicas in (8, 16)] == pytest.approx([1.2, 1.4], abs=0.01)
+
+
+def test_a_new_last_stage_learns_on_top_of_frozen_ones():
+    scale = study_scale()
+    plain = trial_arms(scale)["plain"]
+    arm = replace(plain, config=replace(plain.config, model=replace(plain.config.model, vocab_size=32)))
+    trained = whole_model(arm.config.model, arm.config.train.seed, "cpu")
+    again = with_new_end(trained, arm, scale.stages)
+    for name, parameter in again.named_parameters():
+        is_open = name.startswith(("embedding.", "layers.0.", "layers.1.", "layers.2.", "layers.3."))
+        assert parameter.requires_grad != is_open, name
+        if parameter.ndim == 2:
+            assert torch.equal(parameter, trained.get_parameter(name)) == is_open, name
 
 
 def test_the_rival_learns_all_that_it_adds_and_sees_no_later_token(monkeypatch):

@@ -50,7 +50,7 @@ def _measured(cache: ResultCache, scale: Scale, plain: Arm) -> dict[str, tuple[f
     whole = whole_model(plain.config.model, plain.config.train.seed, "cpu")
     results = {"whole_run": _trained(plain, whole), "half_run": _trained(halved(plain))}
     for percent in PERCENTS:
-        tried = [_trained(arm, _with_new_end(whole, arm, scale.stages)) for arm in _shortened(plain, percent)]
+        tried = [_trained(arm, with_new_end(whole, arm, scale.stages)) for arm in _shortened(plain, percent)]
         results[f"again_{percent}_percent"] = min(tried, key=_loss)
     tried = [_trained(arm) for arm in _shortened(plain, PERCENTS[-1])]
     results[f"all_new_{PERCENTS[-1]}_percent"] = min(tried, key=_loss)
@@ -69,7 +69,7 @@ def _shortened(plain: Arm, percent: int) -> list[Arm]:
     return [with_optimizer_settings(arm, {"lr": rate * plain.config.optimizer.lr, **schedule}) for rate in RATES]
 
 
-def _with_new_end(trained: StageModule, arm: Arm, stages: int) -> StageModule:
+def with_new_end(trained: StageModule, arm: Arm, stages: int) -> StageModule:
     """Return a model whose last stage is new, and whose others are trained and frozen."""
     model = arm.config.model
     reserved = build_stage(model, partition(model, stages)[-1], 0, "meta").state_dict()
