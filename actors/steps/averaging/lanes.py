@@ -29,7 +29,7 @@ class _Lanes(types.Type):
 
     def __init__(self, vector: Any) -> None:
         self.vector = vector
-        super().__init__(f"Lanes({vector})")  # type: ignore[no-untyped-call]
+        super().__init__(f"Lanes({vector})")
 
 
 _numba.register_model(_Lanes)(lambda manager, lanes: _numba.models.PrimitiveModel(manager, lanes, lanes.vector))
