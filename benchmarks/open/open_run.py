@@ -147,6 +147,11 @@ class OpenRun:
         assert layout is not None
         return RunPlan(forecasts.costs, machines, None, [forecasts.forecast(layout)], [], 1e9, self.config, self.config)
 
+    def planned_seats(self) -> list[list[PlannedParticipant]]:
+        """Return the machines that compute each stage in the plan."""
+        plan = self.plan()
+        return [[plan.participants[number] for number in group] for group in plan.best.layout.groups]
+
     def with_rounds(self, **averaging: Any) -> OpenRun:
         """Return the run with other settings of `averaging` for its members. Door, plan and codec keep the config's."""
         return replace(self, setup=replace(self.setup, averaging=replace(self.setup.averaging, **averaging)))

@@ -2,7 +2,7 @@
 
 Goodput is the tokens that the records count each second, over those of a clean round of the same world once it has
 settled. Each story plays in a copy of that very round. To save processor time, a microbatch of that world stands for
-several. So the clean speed is measured apart, with the real microbatches and the seats that the door has given.
+several. So the clean speed is measured apart, with the real microbatches.
 """
 
 from __future__ import annotations
@@ -20,12 +20,10 @@ from itertools import pairwise
 from multiprocessing.process import BaseProcess
 from statistics import fmean, median
 
-from actors.steps.checks.witness import WATCHED_STEPS
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.transport.wire.levels import NEWEST_LEVEL
 from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import GC_THRESHOLD, MBIT, OpenRunWorld
-from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps.open_world import Member
 from orchestrator.simulation.world import Condition
@@ -135,23 +133,22 @@ def _dropped(record: CommitRecord) -> float:
     return record.dropped_tokens / (record.tokens + record.dropped_tokens)
 
 
-def _settle(world: OpenRunWorld, what: str, calm_steps: int = 0) -> CommitRecord:
-    """Return the first whole round in which nobody comes or moves, and whose members have all worked before.
-
-    It ends at least `calm_steps` after the round in which the last one has come.
-    """
-    came_in = 0
+def _settle(world: OpenRunWorld, what: str) -> None:
+    """Run to the first round in which nobody comes or moves, and whose members have all worked before."""
     for _ in range(MOST_SETTLING_ROUNDS):
         before = world.rounds[-1][1] if world.rounds else None
-        record = _next_round(world, what)
+        _next_round(world, what)
         members = world.rounds[-1][1].members
-        if before is None or not {member.peer_id for member in members} <= before.view.peers:
-            came_in = record.step
-        is_whole = record.commit - record.step == world.setup.averaging.interval
-        is_calm = before is not None and before.members == members and record.commit >= came_in + calm_steps
-        if is_whole and is_calm and len(members) == len(world.up()):
+        if before is not None and before.members == members and len(members) == len(world.up()):
             break
-    return record
+
+
+def seated(run: OpenRun, level: int = NEWEST_LEVEL, *, has_door: bool = False) -> OpenRunWorld:
+    """Return an old run with the plan's seats, after short rounds that have measured them. The next one is whole."""
+    world = OpenRunWorld.with_seats(run, run.planned_seats(), level=level, growth=2.0, has_door=has_door)
+    while len(world.rounds) < 2 or world.setup.rounds.length(world.rounds[-1][1].step) < run.setup.averaging.interval:
+        _next_round(world, f"level {level}, settling")
+    return world
 
 
 def growing_crowd(world: OpenRunWorld, sizes: Sequence[int] = FIRST_CROWDS) -> dict[str, float]:
@@ -176,13 +173,12 @@ class Copies:
         self._results = self._forking.SimpleQueue()
         self._children: dict[str, BaseProcess] = {}
 
-    def start(self, name: str, play: Callable[[], float | dict[str, float]]) -> None:
-        """Let a copy of this process, as it is now, find the figure of this name, or several."""
+    def start(self, name: str, play: Callable[[], float]) -> None:
+        """Let a copy of this process, as it is now, find a figure."""
 
         def child() -> None:
             with self._cores:
-                found = play()
-            self._results.put(_noted(found if isinstance(found, dict) else {name: found}))
+                self._results.put(_noted({name: play()}))
 
         self._children[name] = self._forking.Process(target=child)
         self._children[name].start()
@@ -240,11 +236,9 @@ def plain_speed(world: OpenRunWorld, what: str) -> float:
     return world.speed()
 
 
-def real_speed(run: OpenRun, seats: Sequence[Sequence[PlannedParticipant]], level: int) -> float:
+def real_speed(run: OpenRun, level: int) -> float:
     """Return the tokens/s of clean rounds, of which the usual share carries the codec's sums."""
-    world = OpenRunWorld.with_seats(run, seats, level=level, growth=2.0)
-    while world.setup.rounds.length(world.rounds[-1][1].step) < run.setup.averaging.interval or len(world.rounds) < 2:
-        _next_round(world, f"level {level}, settling")
+    world = seated(run, level)
     last_step = world.rounds[-1][1].step + run.setup.averaging.interval - 1
     world.until(lambda: world.leader.core.step >= last_step or world.is_averaging)
 
@@ -260,7 +254,7 @@ def real_speed(run: OpenRun, seats: Sequence[Sequence[PlannedParticipant]], leve
     return 1 / ((1 - share) / plain + share / sums)
 
 
-def single_faults(world: OpenRunWorld, settled: CommitRecord, copies: Copies) -> None:
+def single_faults(world: OpenRunWorld, copies: Copies) -> None:
     """Play a clean round, and let each story begin in a copy of it."""
 
     def start_stories(*, in_average: bool) -> None:
@@ -268,14 +262,15 @@ def single_faults(world: OpenRunWorld, settled: CommitRecord, copies: Copies) ->
             if story.in_average == in_average:
                 copies.start(f"speed_{name}", partial(worst_speed, world, name))
 
-    world.collect_sums_in(settled.commit - 1)
-    world.run(settled.work_seconds / 2)
+    last = world.profiles[-1]
+    whole_tokens = world.setup.most_microbatches * world.setup.tokens_per_microbatch
+    world.run(last.work_s * whole_tokens / last.tokens / 2)
     copies.start("speed_thin_downlink", partial(speed_with_thin_downlink, world))
     copies.start("steps_lost_by_holders_reboot", partial(steps_lost_by_reboot, world))
     copies.start("dropped_by_lab_outage", partial(dropped_by_outage, world))
     start_stories(in_average=False)
     world.until(lambda: world.is_averaging)
-    world.run((settled.seconds - settled.work_seconds) / 2)
+    world.run(last.average_s / 2)
     start_stories(in_average=True)
     plain_speed(world, "clean")
 
@@ -338,7 +333,8 @@ def rough_day(world: OpenRunWorld, rounds: int = ROUGH_ROUNDS) -> dict[str, floa
     clean_speed = world.speed()
     step = world.rounds[-1][1].step
     interval = world.setup.averaging.interval
-    world.save_and_validate_at(step + rounds // 2 * interval)
+    due = step + rounds // 2 * interval
+    world.change_setup(checkpoint_interval=due, train=replace(world.setup.train, validate_every=due))
     world.collect_sums_in(step + 2 * interval - 1)
     saved = len(world.store.complete)
     day = RoughDay(world)
@@ -356,38 +352,39 @@ def rough_day(world: OpenRunWorld, rounds: int = ROUGH_ROUNDS) -> dict[str, floa
     }
 
 
-def filled(run: OpenRun) -> tuple[OpenRunWorld, CommitRecord]:
-    """Return an old run that has taken the best of the crowd, and a settled round. Its first rounds are short.
+def faults_and_churn(run: OpenRun) -> dict[str, float]:
+    """Return the figures of a full run, at whose door the rest of the crowd waits.
 
-    Its checkpoints have the bytes that `ROUGH_ROUNDS` have on average.
+    Its checkpoint has the bytes that `ROUGH_ROUNDS` have on average.
     """
     saved_share = ROUGH_ROUNDS * run.setup.averaging.interval / run.config.checkpoint.interval
-    world = OpenRunWorld(replace(run.with_rounds(growth=1.0), saved_share=saved_share))
-    world.collect_sums_in(-1)
-    world.door.come(run.homes)
-    return world, _settle(world, "filling", WATCHED_STEPS)
-
-
-def full_run(run: OpenRun) -> dict[str, float]:
-    """Return the figures of a run at whose door the whole crowd stands."""
-    plan = run.plan().best
-    _noted({"planned_tokens_per_s": plan.tokens_per_s, "planned_goodput": plan.goodput})
+    merged = run.merged(max(1, run.setup.most_microbatches // MOST_MICROBATCHES))
+    world = seated(replace(merged, saved_share=saved_share), has_door=True)
+    world.change_setup(layout=run.setup.layout, watches_joiners=True)
+    taken = {machine.planned.name for machine in world.machines.values()}
+    world.door.come([home for home in run.homes if home.name not in taken])
     copies = Copies()
-    copies.start("first_homes", partial(first_homes, run))
-    world, settled = filled(run.merged(max(1, run.setup.most_microbatches // MOST_MICROBATCHES)))
-    copies.start("clean_tokens_per_s", partial(real_speed, run, world.seats(), NEWEST_LEVEL))
-    copies.start("released_tokens_per_s", partial(real_speed, run, world.seats(), RELEASED_LEVEL))
-    single_faults(world, settled, copies)
+    single_faults(world, copies)
     clean = world.speed()
     found = _noted({"merged_tokens_per_s": clean, "clean_round_minutes": world.profiles[-1].seconds / 60})
     found |= _noted(rough_day(world))
     found |= copies.figures()
     goodputs = {f"goodput_{name}": found.pop(f"speed_{name}") / clean for name in STORIES}
     found["thin_downlink_goodput"] = found.pop("speed_thin_downlink") / clean
+    return found | _noted(goodputs | {"worst_fault_goodput": min(goodputs.values())})
+
+
+def full_run(run: OpenRun) -> dict[str, float]:
+    """Return all figures of a run and its crowd."""
+    plan = run.plan().best
+    found = _noted({"planned_tokens_per_s": plan.tokens_per_s, "planned_goodput": plan.goodput})
+    found |= _noted({"clean_tokens_per_s": real_speed(run, NEWEST_LEVEL)})
+    found |= faults_and_churn(run)
+    found |= _noted({"released_tokens_per_s": real_speed(run, RELEASED_LEVEL)})
     found["rough_tokens_per_s"] = found["rough_goodput"] * found["clean_tokens_per_s"]
     found["plan_error"] = abs(plan.tokens_per_s * plan.goodput / found["rough_tokens_per_s"] - 1)
     found["plan_error_clean"] = abs(plan.tokens_per_s / found["clean_tokens_per_s"] - 1)
-    return found | goodputs | {"worst_fault_goodput": min(goodputs.values())}
+    return found | _noted(first_homes(run))
 
 
 def first_homes(run: OpenRun) -> dict[str, float]:

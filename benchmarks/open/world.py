@@ -206,9 +206,7 @@ class OpenRunWorld(OpenStepWorld):
     @classmethod
     def as_planned(cls, run: OpenRun, seed: int = 1, level: int = NEWEST_LEVEL, downlinks: bool = True) -> OpenRunWorld:
         """Return `with_seats` for the machines and stages of the run's plan."""
-        plan = run.plan()
-        groups = [[plan.participants[number] for number in group] for group in plan.best.layout.groups]
-        return cls.with_seats(run, groups, seed, level, downlinks)
+        return cls.with_seats(run, run.planned_seats(), seed, level, downlinks)
 
     @classmethod
     def with_seats(
@@ -219,11 +217,12 @@ class OpenRunWorld(OpenStepWorld):
         level: int = NEWEST_LEVEL,
         downlinks: bool = True,
         growth: float = 0.0,
+        has_door: bool = False,
     ) -> OpenRunWorld:
         """Return an old run with these machines in each stage, after a round of one step that has measured them.
 
-        No door is asked, and nobody moves or gets the extra checks of a newcomer. Later rounds are whole, unless
-        `growth` is given as in `averaging`.
+        Nobody moves or gets the extra checks of a newcomer. Later rounds are whole, unless `growth` is given as in
+        `averaging`. With `has_door`, the homes have their tickets from the door, which can send them away.
         """
         setup = run.with_rounds(growth=growth or run.setup.averaging.interval).setup
         setup = replace(
@@ -233,9 +232,10 @@ class OpenRunWorld(OpenStepWorld):
         world = cls(replace(run, setup=setup), seed, level, downlinks, founders)
         world.collect_sums_in(-1)
         world.until(lambda: all(node.core.started and node.core.commit == 0 for node in world.up()))
+        seat = world.door.let_in if has_door else world.seat
         for stage, group in enumerate(groups):
             for home in (machine for machine in group if machine.lab is None):
-                world.seat(home, stage)
+                seat(home, stage)
         world.next_round()
         return world
 
@@ -247,7 +247,7 @@ class OpenRunWorld(OpenStepWorld):
     @cached_property
     def door(self) -> WorldDoor:
         """It opens when it is first used."""
-        return WorldDoor(self, self.open_run.config, lambda home, name: self.seat(home, name=name))
+        return WorldDoor(self, self.open_run.config, self.seat)
 
     def seat(self, home: PlannedParticipant, stage: int = -1, name: str = "") -> Member:
         """Start a contributor. It gets the stage that it asks for only with `layout.guests_choose_stage`."""
@@ -267,12 +267,6 @@ class OpenRunWorld(OpenStepWorld):
         down = connection.down if self._has_downlinks else math.inf
         site = self._sites[name] = self.network.add_site(name, connection.up, down, connection.delay_s / 2, inside)
         return site
-
-    def seats(self) -> list[list[PlannedParticipant]]:
-        """Return the machines that compute each stage."""
-        working = [node for node in self.up() if node.peer not in self._holders and node.core.is_admitted]
-        stages = range(self.setup.stages)
-        return [[self.machines[node.name].planned for node in working if node.core.stage == at] for at in stages]
 
     def site(self, name: str) -> Site:
         """Return that of a contributor, or else the lab's. The rates of its links may be changed at any time."""
@@ -294,10 +288,9 @@ class OpenRunWorld(OpenStepWorld):
         """Make the codec so old that it learns as seldom as it ever will, and does so from this step."""
         self._age = next(age for age in count(OLD_AGE) if collects_sums(self.open_run.config.averaging, age + step))
 
-    def save_and_validate_at(self, commit: int) -> None:
-        """Change the intervals of both between two rounds, as `tessera set` would."""
-        train = replace(self.setup.train, validate_every=commit)
-        self.setup = replace(self.setup, checkpoint_interval=commit, train=train)
+    def change_setup(self, **changes: Any) -> None:
+        """Change the settings of all members between two rounds, as `tessera set` would."""
+        self.setup = replace(self.setup, **changes)
         for node in self.nodes.values():
             node.core.context.setup = self._setup_of(node.name)
 

@@ -26,11 +26,11 @@ class WorldDoor:
     Args:
         world: whose run it serves.
         config: of that run.
-        admit: starts a machine under the name in its ticket.
+        admit: starts a machine, with the stage that it asks for and the name in its ticket.
     """
 
     def __init__(
-        self, world: OpenStepWorld, config: RunConfig, admit: Callable[[PlannedParticipant, str], Member]
+        self, world: OpenStepWorld, config: RunConfig, admit: Callable[[PlannedParticipant, int, str], Member]
     ) -> None:
         self._world = world
         self._public = config.public
@@ -45,21 +45,34 @@ class WorldDoor:
     def come(self, homes: Sequence[PlannedParticipant]) -> None:
         """Let these machines queue, each with a new key, unless they miss the run's minimums."""
         for home in homes:
-            self._applicants += 1
-            key = f"home{self._applicants}"
-            rates = [home.connection.up / MBIT]
-            if self._world.setup.newest_level >= LINKS_LEVEL:
-                rates.append(home.connection.down / MBIT)
-            applicant = Applicant(key, key, key, key, home.flops / GEFORCE_SHARE / 1e12, *rates)
-            if applicant.tflops >= self._public.min_tflops and min(rates) >= self._public.min_up_mbps:
+            applicant = self._applicant(home)
+            slower_mbps = min(applicant.up_mbps, applicant.down_mbps or applicant.up_mbps)
+            if applicant.tflops >= self._public.min_tflops and slower_mbps >= self._public.min_up_mbps:
                 self.waiting[applicant] = home
+
+    def let_in(self, home: PlannedParticipant, stage: int) -> None:
+        """Give a machine its ticket at once, before anybody queues. The door knows it like any other from then on."""
+        now = self._world.now
+        applicant = self._applicant(home)
+        self._door.look(now, 1, {node.name for node, _ in self._seated})
+        answer = self._door.ask(now, applicant)
+        assert isinstance(answer, Admitted), answer
+        self._seated.append((self._admit(home, stage, answer.name), applicant))
+
+    def _applicant(self, home: PlannedParticipant) -> Applicant:
+        self._applicants += 1
+        key = f"home{self._applicants}"
+        rates = [home.connection.up / MBIT]
+        if self._world.setup.newest_level >= LINKS_LEVEL:
+            rates.append(home.connection.down / MBIT)
+        return Applicant(key, key, key, key, home.flops / GEFORCE_SHARE / 1e12, *rates)
 
     def _open(self) -> None:
         world = self._world
         world.kernel.after(DOOR_S, self._open)
         for applicant in list(self.waiting):
             if isinstance(answer := self._door.ask(world.now, applicant), Admitted):
-                self._seated.append((self._admit(self.waiting.pop(applicant), answer.name), applicant))
+                self._seated.append((self._admit(self.waiting.pop(applicant), -1, answer.name), applicant))
         self._seating.review(self._door, world.now, self._status())
         for node, applicant in self._seated:
             is_here = node.condition is Condition.UP and not node.core.context.process.leaving
