@@ -72,6 +72,8 @@ class PolledParticipant:
     """Whether its process has begun to stop with a last checkpoint."""
     is_dead: bool = False
     """Whether Ray has said that it does not start it again, so that waiting for it would be in vain."""
+    last_commit: tuple[int, int] = (0, 0)
+    """Era and commit of the newest record that was received."""
 
     def is_due(self, now: float) -> bool:
         """Whether to poll it again."""
@@ -134,6 +136,7 @@ class RunMonitor:
             self._order.step = after.step + 1
         self._looked_at = time.monotonic()
         self._status_at = 0.0
+        self._voters: set[str] = set()
         self._step_s = 0.0
         """The duration of the newest commit."""
         self._round_step = 0
@@ -264,6 +267,8 @@ class RunMonitor:
         participant.phase = answer.phase
         participant.is_dead = False
         self._order.add(answer.records)
+        if answer.records:
+            participant.last_commit = (answer.records[-1].era, answer.records[-1].commit)
         for proven in answer.decisions:
             participant.last_slot = max(participant.last_slot, proven.decision.slot)
             self._telemetry.decided(proven)
@@ -297,7 +302,7 @@ class RunMonitor:
         if time.monotonic() - self._status_at < 1.0:
             return
         self._status_at = time.monotonic()
-        present = next((one for one in self._polled if one.phase not in ABSENT), None)
+        present = self._observer()
         if present is None:
             return
         with contextlib.suppress(ray.exceptions.RayError):
@@ -306,7 +311,14 @@ class RunMonitor:
             if ready:
                 self._take_status(ray.get(call), present)
 
+    def _observer(self) -> PolledParticipant | None:
+        """Return whom to ask for the status. In a large run, only voters get a commit's details without asking."""
+        present = [one for one in self._polled if one.phase not in ABSENT]
+        voter = next((one for one in present if one.launched.spec.name in self._voters), None)
+        return voter or max(present, key=lambda one: one.last_commit, default=None)
+
     def _take_status(self, status: MeshStatus, participant: PolledParticipant) -> None:
+        self._voters = {vote.name for vote in status.votes if not vote.lost}
         self._no_quorum_since = None if _has_quorum(status) else self._no_quorum_since or time.monotonic()
         self._round_step = max(status.round_losses, default=-1) + 1
         self._telemetry.status(status)

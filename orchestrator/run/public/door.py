@@ -46,6 +46,8 @@ IDLE_ROUNDS = 4
 two rounds, and a second one three."""
 OVERSTATED = 4.0
 """A machine that has claimed this many times what it earns has no tenure, after `IDLE_ROUNDS` rounds."""
+USUAL_WORK = 0.5
+"""With this `Entry.relative_work` it keeps its tenure all the same: the others may have claimed too little."""
 
 
 def account_id(key: str) -> str:
@@ -121,6 +123,10 @@ class Entry:
     """The whole rounds since its admission, and how many of the last ones have brought it no credit."""
     was_idle: bool = False
     """Whether it has lost its seat for that. It then stays out for `limited_s`."""
+    has_stood_by: bool = False
+    """Whether it has done so since its admission. Its seat may then have gone to another machine."""
+    relative_work: float = 0.0
+    """Its credit in recent rounds, divided by the median of its stage."""
 
     @property
     def up_mbps(self) -> float:
@@ -386,6 +392,7 @@ class Door:
         entry.dismissal = ""
         entry.rounds = 0
         entry.idle_rounds = 0
+        entry.has_stood_by = False
         self._seats.add(entry.seat)
         self.reserve(applicant.name, applicant.account)
         self._admissions.append(now)
@@ -447,7 +454,7 @@ def _idle_reason(entry: Entry) -> str:
 
 def _has_tenure(now: float, entry: Entry) -> bool:
     has_overstated = entry.rounds >= IDLE_ROUNDS and 0 < OVERSTATED * entry.earned_speed < entry.claimed_speed
-    return now - entry.seated_at < TENURE_S and not has_overstated
+    return now - entry.seated_at < TENURE_S and (entry.relative_work >= USUAL_WORK or not has_overstated)
 
 
 def _believed_speed(now: float, entry: Entry) -> float:

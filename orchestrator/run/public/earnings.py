@@ -26,11 +26,10 @@ def note_round(now: float, entries: Sequence[Entry], work: Mapping[str, int], st
         work: name -> its credited microbatches.
         stages: name -> its stage.
     """
-    rates: defaultdict[int, list[float]] = defaultdict(list)
-    for entry in entries:
-        if work.get(entry.seat) and entry.claimed_speed:
-            rates[stages[entry.seat]].append(work[entry.seat] / entry.claimed_speed)
-    all_rates = [rate for found in rates.values() for rate in found]
+    credited = [entry for entry in entries if work.get(entry.seat) and entry.claimed_speed]
+    by_stage: defaultdict[int, list[Entry]] = defaultdict(list)
+    for entry in credited:
+        by_stage[stages[entry.seat]].append(entry)
     for entry in entries:
         entry.rounds += 1
         if not work.get(entry.seat):  # a lost round may be the run's fault, so only several in a row count
@@ -40,6 +39,14 @@ def note_round(now: float, entries: Sequence[Entry], work: Mapping[str, int], st
         entry.credited_at = now
         if not entry.claimed_speed:
             continue
-        peers = rates[stages[entry.seat]]
-        speed = work[entry.seat] / median_high(peers if len(peers) >= FEWEST_PEERS else all_rates)
-        entry.earned_speed = FADE * (entry.earned_speed or speed) + (1 - FADE) * speed
+        peers = by_stage[stages[entry.seat]]
+        if len(peers) < FEWEST_PEERS:
+            peers = credited
+        usual_rate = median_high(work[peer.seat] / peer.claimed_speed for peer in peers)
+        usual_work = median_high(work[peer.seat] for peer in peers)
+        entry.earned_speed = _faded(entry.earned_speed, work[entry.seat] / usual_rate)
+        entry.relative_work = _faded(entry.relative_work, work[entry.seat] / usual_work)
+
+
+def _faded(known: float, new: float) -> float:
+    return FADE * (known or new) + (1 - FADE) * new

@@ -66,6 +66,7 @@ class Seating:
         stuck |= {entry.seat for entry in seated if entry.dismissal and now - entry.dismissed_at > LEAVING_S}
         if status.level >= LINKS_LEVEL:  # a seat without work is offered at once, since its successor needs a round
             stuck |= {entry.seat for entry in seated if entry.was_idle or (entry.limit_mbps and door.lack_of(entry))}
+            self._dismiss_surplus(door, now, status, standing_by)
         door.look(now, room(self._config, status, stuck), present(status), banned)
         if status.phase == RunPhase.TRAINING and free_seats(self._config, status, stuck) <= 0:
             door.free_idle_seats(now)
@@ -76,16 +77,18 @@ class Seating:
         record = status.latest
         if record is None or (record.era, record.commit) == self._round:
             return
+        for entry in door.seated:
+            if not entry.dismissal:
+                entry.limit_is_down = entry.seat in record.thin_downlinks
+        if len(set(record.stages.values())) < self._config.layout.stages:
+            return  # the observer lacks the details, which a later status may have
         self._round = (record.era, record.commit)
         members = present(status) - joining(status)
         throughout = members & self._members
         self._members = members
-        for entry in door.seated:
-            if not entry.dismissal:
-                entry.limit_is_down = entry.seat in record.thin_downlinks
         work = status.round_work or {name: len(indices) for name, indices in record.work.items()}
         if len({record.stages.get(name) for name in work if work[name]}) < self._config.layout.stages:
-            return  # the observer lacks the details, or a stage has lost all its work
+            return  # a stage has lost all its work
         seated = (entry for entry in door.seated if entry.has_come and not entry.dismissal)
         judged = [
             entry
@@ -97,7 +100,7 @@ class Seating:
 
     def _speed(self, entry: Entry) -> float:
         """Return a machine's tokens/s on its card or over its link, whichever is less."""
-        flops = 1e12 * TRAINING_SHARE * (entry.applicant.tflops or self._config.public.min_tflops)
+        flops = 1e12 * TRAINING_SHARE * max(entry.applicant.tflops, self._config.public.min_tflops)
         return min(flops / self._cost.flops, self._uplink(entry) / self._cost.sent)
 
     def _uplink(self, entry: Entry) -> float:
@@ -123,6 +126,16 @@ class Seating:
         best = heapq.nlargest(most_seats(self._config) - len(crowd), asking, key=attrgetter("claimed_speed"))
         larger = crowd + [Offer(entry.claimed_speed, self._uplink(entry)) for entry in best]
         return min(needed_uplink(setup, cards, crowd), needed_uplink(setup, cards, larger)) / MBIT
+
+    def _dismiss_surplus(self, door: Door, now: float, status: MeshStatus, standing_by: Collection[str]) -> None:
+        """A machine may work again after its seat was given away. It stays only until its successor computes."""
+        for entry in door.seated:
+            entry.has_stood_by |= entry.seat in standing_by
+        leaving = {entry.seat for entry in door.seated if entry.dismissal}
+        working = present(status) - joining(status) - leaving - set(standing_by)
+        returned = [entry for entry in door.seated if entry.has_stood_by and entry.seat in working]
+        for entry in heapq.nsmallest(len(working) - most_seats(self._config), returned, key=attrgetter("speed")):
+            door.dismiss(now, entry, "the run has more machines than seats, and this one has had to stand by")
 
     def _dismiss_idle(self, door: Door, now: float, status: MeshStatus, standing_by: Collection[str]) -> None:
         """Free a seat whose machine has stood by for two rounds, unless those who are coming will make it useful."""

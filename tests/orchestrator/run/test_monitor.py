@@ -267,3 +267,12 @@ def test_a_resting_monitor_calls_rarely_and_still_gets_news_at_once(watch):
 def test_a_resting_monitor_notices_a_lost_participant(watch, end):
     with pytest.raises(RunFailedError, match="No participant"):
         watch(lambda now, step: answered("training") if now < 100 else end, rests=True)
+
+
+@pytest.mark.parametrize(("voters", "observer"), [("abc", "a"), ("cx", "c"), ("x", "b")])
+def test_the_status_comes_from_a_participant_that_has_the_details_of_commits(watch, monkeypatch, voters, observer):
+    monkeypatch.setattr(FakeActor, "votes", tuple(VoteStatus(name, name, 1, "") for name in voters))
+    answers = {"a": finishing(last=0), "b": finishing(), "c": finishing(last=0)}
+    asked = []
+    watch(*answers.values(), renew=asked.append)
+    assert asked[-1]._answer is answers[observer]

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from actors.interface.status import ContributorStatus
+from actors.steps.consensus.details import summary
 from actors.steps.core.useful_uplink import MBIT
 from orchestrator.config.loading import load
 from orchestrator.planning.present_gain import gain_sentence, present_gain
@@ -108,15 +109,15 @@ def test_a_thin_downlink_is_refused_like_a_thin_uplink(door):
 class FullRun:
     """Has seats for the first two of three equal homes, and a round every 200 s."""
 
-    def __init__(self, door, level=15):
+    def __init__(self, door, level=15, first_tflops=100.0):
         self.door = door
         self.level = level
         self.seating = Seating(shipped("public.max_contributors=2"))
-        self.homes = [home(number, 1000) for number in range(3)]
+        self.homes = [home(0, 1000, first_tflops), home(1, 1000), home(2, 1000)]
         self.seats = [answer.name for answer in answers(self.seating, door, 1, self.homes[:2])]
         self.now = 1
 
-    def play(self, *credits, members=2, waiting=1):
+    def play(self, *credits, members=2, waiting=1, summary_first=False):
         """Each credit is that of the second home in a round. Return why it has to leave."""
         for credit in credits:
             self.now += 200
@@ -129,6 +130,8 @@ class FullRun:
                 latest=commit_record(self.now, stages=stages),
                 round_work=dict.fromkeys(stages, 100) | {self.seats[1]: credit},
             )
+            if summary_first:
+                self.seating.review(self.door, self.now, replace(status, latest=summary(status.latest), round_work={}))
             answers(self.seating, self.door, self.now, self.homes[2 : 2 + waiting], status)
         assert not self.door.dismissal_of(self.homes[0])
         return self.door.dismissal_of(self.homes[1])
@@ -170,3 +173,29 @@ def test_a_seat_is_ranked_by_its_credit_and_not_by_its_claim(door, credit, keeps
     assert bool(run.play(credit)) != keeps_seat
     if not keeps_seat:  # its claim does not bring it back before an equal one
         assert isinstance(answers(run.seating, door, run.now + 1, run.homes[1:], with_home(run.seats[0]))[1], Admitted)
+
+
+def test_a_round_counts_when_its_details_come_after_its_summary(door):
+    assert "earned no credit" in FullRun(door).play(*[0] * (1 + IDLE_ROUNDS), summary_first=True)
+
+
+def test_a_machine_that_claims_too_little_costs_no_other_its_tenure(door):
+    run = FullRun(door, first_tflops=0.001)
+    assert not run.play(*[100] * 8)
+    modest, honest = door.seated
+    assert honest.claimed_speed / 10 <= modest.claimed_speed * 1.001  # public.min_tflops is 10
+    assert honest.earned_speed < honest.claimed_speed / 4
+
+
+def test_a_home_that_recovers_leaves_only_when_its_successor_computes(door):
+    seating = Seating(shipped("public.max_contributors=1"))
+    (first,) = answers(seating, door, 1, [home(0, 1000)])
+    dip = commit_record(8, standing_by=((first.name, 2 * MBIT),))
+    (second,) = answers(seating, door, 2, [home(1, 1000)], with_home(first.name, latest=dip, level=15))
+    status = replace(with_home(first.name, latest=commit_record(16), level=15), without_stage=(first.name, second.name))
+    seating.review(door, 3, status)
+    assert not door.dismissal_of(home(0))
+    for now in (4, 5):
+        seating.review(door, now, replace(status, non_voters=(replace(LAB.votes[0], name=second.name),)))
+    assert "more machines than seats" in door.dismissal_of(home(0))
+    assert not door.dismissal_of(home(1))
