@@ -111,6 +111,10 @@ class StepProfile:
     receiving: float = field(default=0.0, metadata=ADDED)
     """The same for tensors on their way to it."""
 
+    def without_directions(self) -> StepProfile:
+        """Return it without the fields that level 15 has added."""
+        return replace(self, down_bytes_per_s=0.0, sending=0.0, receiving=0.0)
+
     @property
     def busy(self) -> float:
         """Seconds in which the shards worked."""

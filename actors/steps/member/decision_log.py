@@ -10,6 +10,7 @@ from actors.run_events.run_end import LessonLearned, StoppedEarly
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.messages import Accepted, Decided, DecisionRequest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.effects import Committed, DecisionTaken, Finished, ServeStage
@@ -178,7 +179,7 @@ class DecisionLog(Part):
         rates = {by_name[name]: one.up_bytes_per_s for name, one in profiles if name in by_name}
         idle = {peer for name, peer in by_name.items() if peer in decision.contributors and not record.work.get(name)}
         context.speeds.learn_uplinks(rates, idle)
-        if record.flows:
+        if record.flows and decision.level >= LINKS_LEVEL:
             rates = {by_name[name]: one.down_bytes_per_s for name, one in profiles if name in by_name}
             context.speeds.learn_downlinks({peer: rate for peer, rate in rates.items() if peer not in idle})
         self._report(decision)

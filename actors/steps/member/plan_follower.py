@@ -272,7 +272,7 @@ class PlanFollower(Part):
         else:
             speed, traffic, profile = worker.measure(), self._traffic(), self._profile()
         if context.decision.level < LINKS_LEVEL or order.flow is None:
-            profile = replace(profile, down_bytes_per_s=0.0, sending=0.0, receiving=0.0)
+            profile = profile.without_directions()
         report = ReadyToCommit(
             slot=order.slot,
             ballot=order.ballot,

@@ -188,6 +188,9 @@ def commit_record(
     setup = context.setup
     trains = bool(losses)
     by_name = {context.name(peer): report for peer, report in prepared.items()}
+    profiles = _highest_loads({name: report.profile for name, report in by_name.items()}, _site_witnesses(context))
+    if context.decision.level < LINKS_LEVEL:  # a stranger may send these, and older voters could not read the record
+        profiles = {name: one.without_directions() for name, one in profiles.items()}
     boundary: Counter[int] = Counter()
     for report in by_name.values():
         boundary.update(report.traffic.boundary)
@@ -215,7 +218,7 @@ def commit_record(
         view=context.view.number,
         era=len(context.decision.rollbacks),
         work_seconds=max(0.0, counted_at - context.times.decided_at),
-        profiles=_highest_loads({name: report.profile for name, report in by_name.items()}, _site_witnesses(context)),
+        profiles=profiles,
         max_attention_logit=max_attention_logit(context, prepared),
     )
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from actors.run_events.planning import ViewChanged
+from actors.steps.consensus.commit_record import LocalSteps, StepProfile
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
@@ -248,3 +249,13 @@ def test_a_proposal_that_a_quorum_has_accepted_is_taken_like_any_decision() -> N
     desk.hear("c", Accepted(6, 0, 1))
     assert desk.core.context.decision == proposal.decision
     assert [m.peer_id for m in desk.core.context.view.members] == ["a", "c"]
+
+
+@pytest.mark.parametrize("level", [14, 15])
+def test_downlinks_are_learned_from_level_15_on(level):
+    local = LocalSteps((1.0,), (0.1,), 4, {}, flows=True)
+    record = commit_record(3, local_steps=local, profiles={"A": StepProfile(seconds=1.0, down_bytes_per_s=1e4)})
+    desk = desk_of()
+    desk.hear("c", Decided(next_commit(record=record, level=level)))
+    assert desk.core.step == 4
+    assert desk.core.context.speeds.has_downlink("a") == (level == 15)
