@@ -35,6 +35,11 @@ class NoDoorError(Exception):
     """No door of the run answers. The message says why."""
 
 
+def is_conclusive(padding: int, up_mbps: float, down_mbps: float) -> bool:
+    """Whether a measurement has lasted long enough in the slower direction. `down_mbps` is 0 if it is not known."""
+    return padding >= MAX_PADDING or min(up_mbps, down_mbps or up_mbps) * MEASURED_S <= 8e-6 * padding
+
+
 def exchange_over_tcp(door: str, request: bytes, padding: int) -> bytes:
     """Send a request's frame and its padding to a door, and return the answer. Raises OSError and ValueError."""
     with socket.create_connection(split_address(door), TIMEOUT_S) as connection:
@@ -95,8 +100,7 @@ class DoorClient:
         while True:
             answer = self.ask("news", padding)
             self.down_mbps = answer.down_mbps
-            slower = min(answer.up_mbps, answer.down_mbps or answer.up_mbps)
-            if padding >= MAX_PADDING or slower * MEASURED_S <= 8e-6 * padding:
+            if is_conclusive(padding, answer.up_mbps, answer.down_mbps):
                 return answer.up_mbps
             padding *= 4
 

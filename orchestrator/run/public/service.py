@@ -44,7 +44,6 @@ from orchestrator.run.public import preflight
 from orchestrator.run.public.accounts import account_check
 from orchestrator.run.public.bans import BanList
 from orchestrator.run.public.door import (
-    MAX_WAITING,
     Admitted,
     Applicant,
     Door,
@@ -56,6 +55,7 @@ from orchestrator.run.public.door import (
 )
 from orchestrator.run.public.files import DoorFiles, DoorNote, OwnerFiles
 from orchestrator.run.public.line import PublicLine
+from orchestrator.run.public.link_readings import LinkReadings
 from orchestrator.run.public.look_alikes import skeletons
 from orchestrator.run.public.messages import ANSWER, Answer, Request, Terms, frame, name_error
 from orchestrator.run.public.port import DoorPort
@@ -119,8 +119,7 @@ class DoorService:
         """The `folded` names of all founders that the run has shown."""
         self._founder_skeletons: set[str] = set()
         self._seating: Seating | None = None
-        self._links: dict[tuple[str, str], tuple[float, float]] = {}
-        """Account and machine -> the Mbit/s up and down that this door has last measured, for the newest of them."""
+        self._links = LinkReadings()
         self._port: DoorPort | None = None
         self._lock = threading.Lock()
         self._door: Door | None = None
@@ -299,7 +298,7 @@ class DoorService:
     def _respond(self, request: Request, source: str, mbps: float, down_mbps: float = 0.0) -> bytes:
         with self._lock:
             if mbps:
-                self._note_link(request, mbps, down_mbps)
+                down_mbps = self._links.note(self._clock(), request, source, mbps, down_mbps)
             answer = self.answer(request, source)
         known = {
             "nonce": request.nonce,
@@ -310,12 +309,6 @@ class DoorService:
         }
         body = answer.model_copy(update=known).model_dump_json(exclude_defaults=True).encode()
         return frame(body, self._key.sign(ANSWER + body))
-
-    def _note_link(self, request: Request, up_mbps: float, down_mbps: float) -> None:
-        self._links.pop((request.key, request.machine), None)
-        self._links[request.key, request.machine] = (up_mbps, down_mbps)
-        if len(self._links) > MAX_WAITING:
-            del self._links[next(iter(self._links))]
 
     def answer(self, request: Request, source: str) -> Answer:
         """Return the answer to a request that its account has signed."""
@@ -337,7 +330,7 @@ class DoorService:
             return Answer(finished=True)
         if self._door is None or self._terms is None or status is None or not status.level:
             return Answer(refusal="the run is starting")
-        up_mbps, down_mbps = self._links.get((request.key, request.machine), (0.0, 0.0))
+        up_mbps, down_mbps = self._links.of(request)
         applicant = Applicant(
             account_id(request.key),
             request.machine,

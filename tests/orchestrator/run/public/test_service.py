@@ -5,6 +5,7 @@ import socket
 import time
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,7 +26,8 @@ from orchestrator.run.public.client import DoorClient, NoDoorError
 from orchestrator.run.public.door import account_id
 from orchestrator.run.public.files import OwnerFiles
 from orchestrator.run.public.line import PublicLine
-from orchestrator.run.public.messages import read_request
+from orchestrator.run.public.link_readings import RECENT_S, LinkReadings
+from orchestrator.run.public.messages import MAX_PADDING, read_request
 from orchestrator.run.public.service import DoorService, contributors_settings
 from tests.ports import free_ports
 
@@ -281,12 +283,45 @@ def test_only_a_release_that_knows_the_splits_of_shards_is_sent_them(config, tmp
     assert ["data.splits" in settings for settings in sent] == [level == 13] * 2
 
 
+def probe(name, padding=MAX_PADDING):
+    return SimpleNamespace(key=name, machine=name, padding=padding)
+
+
+def send_fast_to_another(service):
+    service._links.note(time.time(), probe("Cy"), "far away", 1e9, 1e9)
+
+
+def test_a_low_downlink_is_believed_only_if_the_door_has_just_sent_faster_to_another():
+    links = LinkReadings()
+    assert links.note(0, probe("Ada"), "a", 100, 8) == 0
+    assert links.note(1, probe("Ada"), "a", 100, 4) == 0
+    assert links.note(2, probe("Bo"), "b", 100, 7) == 0
+    assert links.of(probe("Bo")) == (100, 100)
+    assert links.note(3, probe("Cy"), "c", 100, 300) == 300
+    assert links.note(4, probe("Di"), "d", 100, 8) == 8
+    assert links.of(probe("Di")) == (100, 8)
+    assert links.note(4 + RECENT_S, probe("Di"), "d", 100, 50) == 0
+    assert links.of(probe("Di")) == (100, 100)
+
+
+def test_the_door_keeps_the_best_recent_rate_of_each_direction_but_no_burst():
+    links = LinkReadings()
+    for now, (padding, up, down) in enumerate([(1000, 900, 900), (MAX_PADDING, 50, 60), (1000, 900, 900)]):
+        links.note(now, probe("Ada", padding), "a", up, down)
+    links.note(3, probe("Ada"), "a", 20, 200)
+    links.note(4, probe("Ada"), "a", 10, 0)
+    assert links.of(probe("Ada")) == (50, 200)
+    links.note(4 + RECENT_S, probe("Ada"), "a", 10, 30)
+    assert links.of(probe("Ada")) == (10, 30)
+
+
 def test_downlinks_are_measured_from_level_15_on_and_one_at_a_time(config, tmp_path, monkeypatch):
     monkeypatch.setattr(port, "TURN_S", 0.01)
     with opened(config) as service:
         client = client_of(tmp_path, "Ada")
         assert not client.ask("news", 1000).down_mbps
         service.look(status_of(level=15))
+        send_fast_to_another(service)
         assert client.uplink_mbps() and client.down_mbps
         others = []
         read = client_module._read
@@ -317,6 +352,7 @@ def test_downlinks_are_measured_from_level_15_on_and_one_at_a_time(config, tmp_p
 def test_the_cards_of_a_machine_count_with_their_shares_of_its_link(config, tmp_path, measured, shares, refusal):
     with opened(config) as service:
         service._door.needed_mbps = 100
+        send_fast_to_another(service)
         client = client_of(tmp_path, "Ada")
         client.exchange = lambda door, request, padding: service._respond(read_request(request[4:]), "", *measured)[4:]
         client.limit_mbps, client.down_limit_mbps = shares
