@@ -18,9 +18,9 @@ from actors.shards.home_fit import home_memory, open_stages_by_size
 from actors.shards.memory_fit import holder_memory, member_memory
 from actors.steps.averaging.formats import rounded_bytes
 from benchmarks.open import host_average, rehearsal
-from benchmarks.open.crowd import shipped_plan
 from benchmarks.open.journey import busy_s
 from benchmarks.open.narrow_stage import REAL_WIDTH, narrow_spec
+from benchmarks.open.open_run import OpenRun
 from benchmarks.open.predicted import SHIPPED
 from benchmarks.testbed.netlab.lab import ROOT, unavailable
 from orchestrator.config.loading import load
@@ -71,7 +71,7 @@ def memory_and_disks() -> Figures:
     run = participant_spec(load(SHIPPED), "", 1, 0)
     opened = [stage for group in open_stages_by_size(run) for stage in group]
     needs = [home_memory(run, stage) for stage in opened[: -(-len(opened) // 2)]]
-    plan = shipped_plan()
+    plan = OpenRun.shipped().plan()
     round_bytes = rounded_bytes(gradient_layout(run.model, run.stage, run.codec), run.averaging.bits)
     larger = max(holder["state_bytes"] / state_bytes(plan, run.stage), holder["round_bytes"] / round_bytes) / 1e9
     founders = {stage: larger * founder_disk(plan, stage).daily_writes for stage in stages_of(plan.best.layout.layers)}
