@@ -206,14 +206,16 @@ class _Nvidia(Accelerator):
 
     def fetch(self, offloaded: Tensor, device: torch.device) -> Callable[[], Tensor]:
         stream = self._copy_stream(device)
+        # Each stream has cached blocks of its own, and those of the computing one may fill the card.
+        values = torch.empty_like(offloaded, device=device)
+        stream.wait_stream(torch.cuda.current_stream(device))  # its kernels may still use that block
         with torch.cuda.stream(stream):
-            values = offloaded.to(device, non_blocking=True)
+            values.copy_(offloaded, non_blocking=True)
+        values.record_stream(stream)
         copied = stream.record_event()
 
         def arrived() -> Tensor:
-            computing = torch.cuda.current_stream(device)
-            computing.wait_event(copied)
-            values.record_stream(computing)
+            torch.cuda.current_stream(device).wait_event(copied)
             return values
 
         return arrived
