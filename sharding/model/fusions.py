@@ -10,6 +10,7 @@ Legend: B batch, T tokens, R all B x T tokens, D the last dimension, N heads, H 
 
 from __future__ import annotations
 
+import importlib
 import os
 from collections.abc import Callable
 from functools import cache
@@ -21,6 +22,8 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 BACKEND = "inductor"
+MIX_ORDER = "triton.mix_order_reduction"
+"""With this option of Inductor, the graph of the norm's backward pass would be only for some numbers of rows."""
 
 
 def _norm(x: Tensor, weight_D: Tensor, eps: float) -> Tensor:
@@ -93,7 +96,9 @@ def _loss_with_gradient(logits_RV: Tensor, index_R1: Tensor, ones_R1: Tensor, z_
 @cache
 def _compiled(formula: Callable[..., Any], backend: str) -> Callable[..., Any]:
     with mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="0"):  # `import_deepspeed` may have set it
-        return torch.compile(formula, backend=backend, fullgraph=True, dynamic=False)
+        mixes = backend == "inductor" and MIX_ORDER in importlib.import_module("torch._inductor").list_options()
+        options: dict[str, Any] | None = {MIX_ORDER: False} if mixes else None
+        return torch.compile(formula, backend=backend, fullgraph=True, dynamic=False, options=options)
 
 
 class _Fused(torch.autograd.Function):
