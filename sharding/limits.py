@@ -49,6 +49,12 @@ def available_memory(cgroups: Path | None = None) -> int:
     return min([psutil.virtual_memory().available, *left])
 
 
+def own_memory() -> int:
+    """Return the bytes that this process has taken, without the files that it has mapped."""
+    memory = psutil.Process().memory_info()
+    return int(memory.rss - getattr(memory, "shared", 0))
+
+
 def _memory_limits(cgroups: Path) -> Iterator[tuple[Path, int]]:
     for folder in _folders("memory", cgroups):
         if limits := [limit for name in _MEMORY_LIMITS for limit in _numbers(folder / name)]:

@@ -24,6 +24,7 @@ from checkpoint.format.holdings import Holding
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.config import ModelConfig
+from sharding.local_config import LocalConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.holders import is_large_stage
 from sharding.plan.layer_shares import LayerShares
@@ -125,6 +126,17 @@ class ParticipantSpec(ParticipantSections):
     def is_holder(self) -> bool:
         """Whether it keeps the state of an open stage without computing it; see `layout.holders`."""
         return self.spare and self.stage.assigned and self.layout.holders_of(self.stage.index) > 0
+
+    @property
+    def shard_local(self) -> LocalConfig:
+        """`local` with what `auto` means for its shards: their device, and whether they recompute all blocks."""
+        local = self.local
+        if local.device == "auto":  # a GPU that torch cannot use is an error
+            local = replace(local, device="cuda" if self.needs.gpus else "cpu")
+        shares_card = 0 < self.needs.gpus < 1 or self.serve.while_training  # what is free there now has other uses
+        if local.activation_checkpointing == "auto" and (shares_card or local.device != "cuda"):
+            return replace(local, activation_checkpointing=True)
+        return local
 
     @property
     def actor_name(self) -> str:

@@ -104,6 +104,12 @@ def member_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool) -
     return serving_memory(run, stage, caches, on_gpu=on_gpu, training=training, copies=copies)
 
 
+def most_in_flight(run: Sections) -> int:
+    """Return how many microbatches a replica may have in flight. In an open run, it may have its stage for itself."""
+    fewest = 1 if run.layout.reserved_stages else run.layout.replicas
+    return min(schedule_of(run.train).in_flight(run.layout.stages), math.ceil(run.train.num_microbatches / fewest))
+
+
 def stage_memory(
     run: Sections,
     stage: StageSpec,
@@ -116,9 +122,9 @@ def stage_memory(
     """Return what each shard of a stage needs with these settings."""
     train = run.train
     layout = run.layout
-    # In an open run, a replica may have its stage for itself or share it, however many founders there are.
-    fewest, replicas = (1, 2) if layout.reserved_stages else (layout.replicas, layout.replicas)
-    flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / fewest))
+    # In an open run, a replica may share its stage, however many founders there are.
+    replicas = 2 if layout.reserved_stages else layout.replicas
+    flying = most_in_flight(run)
     work = Microbatches(
         train.microbatch_size, train.seq_len, 1 if only_holds else flying, schedule_of(train).weights_apart
     )

@@ -27,7 +27,7 @@ from actors.shards.blocked_signals import unblock_signals
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
 from actors.shards.idle_worker import IdleWorker
-from actors.shards.memory_fit import free_memory
+from actors.shards.memory_fit import free_memory, most_in_flight
 from actors.shards.priority import lower_priority
 from actors.shards.processors import SPINS, serving_threads
 from actors.shards.recompute import cost_of
@@ -40,7 +40,6 @@ from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
 from checkpoint.storage.user_folders import UnusableFolderError, user_folder
-from sharding.local_config import DeviceKind
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.plan.holders import is_large_stage
 from sharding.plan.partition import stage_parameters
@@ -89,15 +88,8 @@ class ShardActor:
         self._spec = spec
         self._rank = rank
         self._rendezvous = rendezvous
-        reserved: DeviceKind = "cuda" if spec.needs.gpus else "cpu"  # a GPU that torch cannot use is an error
-        self._local = dataclasses.replace(
-            spec.local,
-            device=reserved if spec.local.device == "auto" else spec.local.device,
-            offload_dir=spec.local.offload_dir or str(Path(spec.folder) / "offload"),
-        )
-        shares_card = 0 < spec.needs.gpus < 1 or spec.serve.while_training
-        if shares_card and self._local.activation_checkpointing == "auto":  # what is free there now has other uses
-            self._local = dataclasses.replace(self._local, activation_checkpointing=True)
+        offload_dir = spec.local.offload_dir or str(Path(spec.folder) / "offload")
+        self._local = dataclasses.replace(spec.shard_local, offload_dir=offload_dir)
         if spec.serve.only:
             os.environ.setdefault("GOMP_SPINCOUNT", SPINS)
             self._local = dataclasses.replace(self._local, threads=serving_threads(spec))
@@ -148,6 +140,7 @@ class ShardActor:
             first_step=spec.checkpoint.first_commit,
             first_sample=spec.checkpoint.first_sample,
             is_holder=spec.is_holder,
+            in_flight=most_in_flight(spec),
         )
         if spec.serve.only:
             self._engine = self._generator = ServingEngine(settings, kept_channels(spec))

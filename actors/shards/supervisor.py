@@ -585,7 +585,7 @@ class ShardSupervisor:
         if number != self._number - 1:  # of a group that is closed already
             return
         text = describe_failure(self._spec, error)
-        recomputes_all = self._recomputes or self._spec.local.activation_checkpointing is True
+        recomputes_all = self._recomputes or self._spec.shard_local.activation_checkpointing is True
         if _lacks_memory_in_a_pass(error) and not recomputes_all:
             self._recomputes = True
             self._add_event(CheckpointingTurnedOn(self._spec.name))

@@ -14,6 +14,7 @@ from sharding.plan.keeping import Keeping, TokenBytes, room_on_card
 from sharding.plan.memory import GPU_CONTEXT, Duties, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec
 from sharding.sections import Sections
+from sharding.train_config import ScheduleName
 
 
 class CardRoom:
@@ -24,13 +25,17 @@ class CardRoom:
         stage: that the shard computes.
         device: the card.
         taken: returns the room that the microbatches in flight have.
+        in_flight: how many of them there are at most.
     """
 
-    def __init__(self, run: Sections, stage: StageSpec, device: str, taken: Callable[[], int]) -> None:
+    def __init__(
+        self, run: Sections, stage: StageSpec, device: str, taken: Callable[[], int], in_flight: int = 1
+    ) -> None:
         self._device = device
         self._taken = taken
         self._world_size = run.local.world_size
-        work = Microbatches(run.train.microbatch_size, run.train.seq_len, in_flight=1)
+        weights_apart = run.train.schedule == ScheduleName.ZERO_BUBBLE
+        work = Microbatches(run.train.microbatch_size, run.train.seq_len, in_flight, weights_apart)
         duties = Duties(averaging=run.averaging, codec_values=codec_sums(run.model, stage, run.codec))
         needed = estimate_memory(run.model, stage, run.optimizer, run.local, work, on_gpu=True, duties=duties)
         self._least = needed.gpu.total - GPU_CONTEXT
@@ -39,7 +44,7 @@ class CardRoom:
         self._sizes = TokenBytes.of(run.model, stage, run.local, work)
 
     def spare_bytes(self) -> int:
-        """Return what is left of the card if the shard keeps nothing. Other programs may take more at any time."""
+        """Return what is left of the card if the shard keeps only what it must. Other programs may take more."""
         card = accelerator(self._device)
         free, _ = card.memory()
         _, reserved = card.own_memory()

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
 
 from sharding.accelerators import accelerator
-from sharding.limits import available_memory
+from sharding.limits import available_memory, own_memory
 from sharding.model import kernel_trials
 from sharding.model.fusions import Fusions
 from sharding.model.kernel_trials import DONE, TOLERANCES, KernelShapes, first_line, largest_distance, seconds_of
@@ -34,7 +34,8 @@ COMPILER_ON_HOST = 2 << 30
 COMPILER_ON_CARD = 1 << 30
 """The memory of the compiling process. This is assumed, not measured on a card."""
 LONGEST_LOAD_S = 15.0
-"""A kernel that takes longer to load was not in the cache. The others are then left, since passes have deadlines."""
+"""A kernel that takes longer to load was not in the cache. The others are then left, since passes have deadlines.
+The first one has no limit: with it, torch imports its compilers and hashes their sources."""
 
 
 class NotCompiledError(Exception):
@@ -78,7 +79,8 @@ class Compilation:
         """Start to compile in another process, if one for each rank fits beside shards that need `host_bytes`."""
 
         def steps() -> Iterator[None]:
-            check_compiler((available_memory() - host_bytes) // ranks, spare_on_card)
+            still_needed = max(0, host_bytes - ranks * own_memory())
+            check_compiler((available_memory() - still_needed) // ranks, spare_on_card)
             yield from self._fill_cache()
             yield from self._trials(must_be_faster=True, longest_s=LONGEST_LOAD_S)
 
@@ -140,7 +142,8 @@ class Compilation:
             distance = largest_distance(eager, compiled, sample)
             if distance > TOLERANCES[self._shapes.dtype]:
                 raise NotCompiledError(f"its compiled {name} differs from the eager one by {distance:.1g}")
-            if time.monotonic() - began > longest_s:
+            is_first = not saved_s
+            if not is_first and time.monotonic() - began > longest_s:
                 raise NotCompiledError("they take too long to load")
             saved_s[name] += seconds_of(eager, sample) - seconds_of(compiled, sample) if must_be_faster else 0
             del sample  # the next pass needs the memory

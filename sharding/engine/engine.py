@@ -122,6 +122,8 @@ class EngineSpec(Sections):
     """Where a resumed run begins. A preference-tuning run knows from them which pairs a microbatch has."""
     is_holder: bool = False
     """Whether the engine mostly applies the averages of others, and may never take a step of its own."""
+    in_flight: int = 1
+    """The microbatches that it may have between their forward and their backward pass, for estimates of memory."""
 
     seed = Alias[int]("train.seed")
     total_steps = Alias[int]("train.steps")
@@ -331,7 +333,7 @@ class StageEngine(FormerMembers):
         spec = self.spec
         work = self._work
         local = replace(spec.local, dtype=self.computes_on.compute_type)
-        return CardRoom(replace(spec, local=local), spec.stage, self.device, lambda: work.room_taken)
+        return CardRoom(replace(spec, local=local), spec.stage, self.device, lambda: work.room_taken, spec.in_flight)
 
     def _tensor_weights(self) -> tuple[float, ...]:
         """Return the share of each tensor parallel rank: as configured, or by the measured speed of dissimilar GPUs."""

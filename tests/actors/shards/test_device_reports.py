@@ -66,6 +66,13 @@ def test_a_lack_of_memory_leads_to_checkpointing_and_then_to_a_remedy(monkeypatc
     assert failure.endswith(FULL)
 
 
+@pytest.mark.parametrize(("device", "gpus", "helps"), [("cpu", 0, False), ("cuda", 0.5, False), ("cuda", 1, True)])
+def test_checkpointing_is_turned_on_only_where_auto_keeps_blocks(monkeypatch, device, gpus, helps):
+    settings = ["local.activation_checkpointing=auto", f"local.device={device}", f"ray.gpus_per_shard={gpus}"]
+    _, reported, _ = supervise(monkeypatch, Device("L4", "bf16", (8, 9)), *settings)
+    assert (CheckpointingTurnedOn in map(type, reported)) == helps
+
+
 @pytest.mark.parametrize(
     ("device", "dtype", "ending"),
     [

@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import time
 from dataclasses import replace
+from itertools import chain, repeat
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.engine import compilation
+from sharding.engine import card_room, compilation
 from sharding.engine.compilation import Compilation
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
@@ -23,7 +25,7 @@ from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import whole_model
 from sharding.parallel.group import ALONE
 from sharding.plan import loss_chunks
-from sharding.plan.partition import whole_stage
+from sharding.plan.partition import partition, whole_stage
 from sharding.train_config import TrainConfig
 from tests.sharding.support.engines import one_rank
 
@@ -105,13 +107,13 @@ def test_a_processor_does_not_compile_by_itself():
     assert engine_of(compile="auto").compilation is None
 
 
-def finished(monkeypatch, *, polls=2, spare=1 << 40):
+def finished(monkeypatch, *, polls=2, spare=1 << 40, host_bytes=0):
     """Return the kernels that `auto` ends with, its notice, and its steps. The other process only takes time."""
     monkeypatch.setattr(Compilation, "_fill_cache", lambda _: iter([None] * polls))
     monkeypatch.setattr(compilation, "available_memory", lambda: 1 << 40)
     used = [EAGER]
     choice = Compilation(SHAPES, used.append)
-    choice.compile_beside(0, spare)
+    choice.compile_beside(host_bytes, spare)
     steps = 0
     while not choice.is_done:
         assert used == [EAGER] and not choice.take_notice()
@@ -137,6 +139,28 @@ def test_only_faster_kernels_are_kept_and_each_pass_waits_for_one_at_most(with_c
     kernels, notice, steps = finished(monkeypatch, polls=50)
     assert replace(kernels, swiglu=EAGER.swiglu) == Kernels() != kernels
     assert notice.endswith("kernels for swiglu") and steps == 50 + 4
+
+
+@pytest.mark.parametrize(("taken", "fits"), [(1 << 30, False), (3 << 30, True)])
+def test_memory_that_the_shard_has_already_is_not_needed_again(taken, fits, with_compilers, monkeypatch):
+    monkeypatch.setattr(compilation, "own_memory", lambda: taken)
+    monkeypatch.setattr(compilation, "seconds_of", lambda *_: 0)
+    assert (finished(monkeypatch, host_bytes=1 << 40)[0] is not EAGER) == fits
+
+
+def test_a_card_has_less_to_spare_with_more_microbatches_in_flight(monkeypatch):
+    card = SimpleNamespace(memory=lambda: (1 << 30, 1 << 30), own_memory=lambda: (0, 0))
+    monkeypatch.setattr(card_room, "accelerator", lambda _: card)
+    spec = EngineSpec(model=MODEL, stage=partition(MODEL, 2, [1, 1])[0], train=TRAIN)
+    one, many = (card_room.CardRoom(spec, spec.stage, "cuda", int, count).spare_bytes() for count in (1, 8))
+    assert many < one
+
+
+def test_the_import_of_the_compiler_does_not_count_as_a_slow_load(with_compilers, monkeypatch):
+    clock = chain([0], repeat(10 * compilation.LONGEST_LOAD_S))
+    monkeypatch.setattr(compilation, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    monkeypatch.setattr(compilation, "seconds_of", lambda *_: 0)
+    assert finished(monkeypatch)[0] is not EAGER
 
 
 def fail(*_):
