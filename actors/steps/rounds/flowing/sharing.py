@@ -11,7 +11,7 @@ from actors.steps.core.founders import founders_among, site_of
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.useful_uplink import LAB_UPLINK
 from actors.steps.rounds.flowing.memory import FlowMemory, RunningAverage
-from actors.steps.rounds.flowing.site_rates import SiteHelp, SiteLoad, SiteRate
+from actors.steps.rounds.flowing.site_rates import DOWN, UP, SiteHelp, SiteLoad, SiteRate
 
 DOWNLINK_MARGIN = 1.1
 """A home may have measured the pace of its senders instead of its downlink. With this margin, its share can grow."""
@@ -80,7 +80,13 @@ def sharing_of(context: StepContext, memory: FlowMemory, stages: Mapping[int, Co
     ordered = with_shares(crossing[stage], [total / sum(totals) for total in totals])
     part_bytes = context.setup.part_bytes
     loads = [
-        SiteLoad(frozenset(link.members), link.rates, (part_bytes * up, part_bytes * down), adds=bool(total))
+        SiteLoad(
+            frozenset(link.members),
+            link.rates,
+            (part_bytes * up, part_bytes * down),
+            adds=bool(total),
+            busiest=UP if up / link.party.up > down / link.party.down else DOWN,
+        )
         for link, (up, down), total in zip(links[stage], ordered.traffic, totals, strict=True)
         if link.rates is not None
     ]
@@ -117,8 +123,10 @@ def _links(context: StepContext, memory: FlowMemory, stage: int, counts: Counts)
             up = rates[0].within(SITE_MARGIN * sum(speeds.uplinks(cards or holders or members)))
             down = rates[1].believed
         elif parts:
-            up = uplinks[first]
-            down = DOWNLINK_MARGIN * speeds.downlinks([first])[0]
+            # A home that reports less stands by from the next round on. Until then it must not set the stage's time.
+            least = 0.0 if first in founders else memory.standings.least_rate
+            up = max(least, uplinks[first])
+            down = max(least, DOWNLINK_MARGIN * speeds.downlinks([first])[0])
         else:
             up = down = math.inf
         party = Party(up / vector, down / vector, parts, len(holders), adds=bool(cards))
@@ -152,13 +160,32 @@ def learn_site_rates(context: StepContext, running: RunningAverage, site_help: S
     """An average is about to be committed: note what the sites' links have carried, and in which time."""
     founders = [running.ready_at[peer] for peer in founders_among(context, running.ready_at)]
     senders = sorted(running.ready_at.get(peer, math.inf) for peer in running.senders)
-    # No minority of slow or dishonest homes can make a link seem slow.
+    # No minority of homes can make a link seem slow by reporting late.
     seconds = max(min(founders, default=math.inf), senders[len(senders) // 2]) - running.began_at
     if running.attempt.chunks or not running.loads or not 0 < seconds < math.inf:
         return
-    site_help.averaged(seconds, sites_added=any(load.adds for load in running.loads))
+    sites_added = any(load.adds for load in running.loads)
     was_late = seconds > OVERRATED * running.planned_s + context.setup.heartbeat_s
-    for load in running.loads:
-        for rate, nbytes in zip(load.rates, load.nbytes, strict=True):
-            rate.averaged(nbytes / seconds, was_late=was_late and load.adds)
+    homes = sorted(running.senders & context.decision.contributors)
+    held_back = {  # what a home sends takes the site's downlink
+        DOWN: _slower_than_planned(context, running, homes, context.speeds.uplinks(homes)),
+        UP: _slower_than_planned(context, running, homes, context.speeds.downlinks(homes)),
+    }
+    too_slow = [direction for direction, count in held_back.items() if 2 * count > len(homes)]
+    # All wait for the part of a single slow home, so such a round says nothing about the sites.
+    has_straggler = was_late and sites_added and any(held_back.values()) and not too_slow
+    if not has_straggler:
+        site_help.averaged(seconds, sites_added=sites_added)
+        for load in running.loads:
+            load.averaged(seconds, was_late=was_late, too_slow=too_slow)
     running.loads = []
+
+
+def _slower_than_planned(
+    context: StepContext, running: RunningAverage, homes: Sequence[str], rates: Sequence[float]
+) -> int:
+    """Return how many homes need clearly more than the planned time at the rates that they have reported."""
+    total = sum(running.weights.values()) or 1
+    vectors = (1 + (len(running.senders) - 2) * running.weights.get(peer, 0) / total for peer in homes)
+    times = (count * context.setup.part_bytes / rate for count, rate in zip(vectors, rates, strict=True))
+    return sum(seconds > OVERRATED * running.planned_s for seconds in times)

@@ -7,6 +7,7 @@ site is faster still. So the leader goes by what averages have moved, and tries 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from actors.steps.averaging.link_shares import OVERRATED
@@ -15,6 +16,8 @@ RECOVERY = 1.02
 """A rate that has fallen regains this factor in each round, up to the first guess. Nothing else would show that a link
 has recovered while it is thought too slow to be used."""
 AFTER_STALL = 0.5
+UP = 0
+DOWN = 1
 LONGEST_REST = 16
 LONGEST_HELP = 32
 """In rounds. After this many in which sites have added chunks, the homes show once more what they can do alone."""
@@ -55,6 +58,23 @@ class SiteLoad:
     nbytes: tuple[float, float]
     adds: bool
     """Whether the site adds chunks. Otherwise no share could make its load smaller."""
+    busiest: int
+    """The direction for which the plan has the longer time, `UP` or `DOWN`."""
+
+    def averaged(self, seconds: float, *, was_late: bool, too_slow: Collection[int] = ()) -> None:
+        """The attempt has taken this time.
+
+        Args:
+            seconds: of the attempt.
+            was_late: whether that is clearly more than was planned.
+            too_slow: the directions that have held most homes back. Without any, the cause of a delay is unknown, and
+                only the busiest direction loses, at most what a stall costs.
+        """
+        blamed = (too_slow or [self.busiest]) if was_late and self.adds else ()
+        for direction, (rate, nbytes) in enumerate(zip(self.rates, self.nbytes, strict=True)):
+            least = 0.0 if too_slow else AFTER_STALL * rate.believed
+            rate.averaged(nbytes / seconds, was_late=direction in blamed)
+            rate.believed = max(least, rate.believed)
 
 
 @dataclass

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from statistics import median_low
 
+from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.measured_speeds import SLOWEST_UPLINK
 from actors.steps.core.stage_assignment import serving
 from actors.steps.core.step_state import StepContext
@@ -144,12 +145,25 @@ class Standings:
         contributors = context.decision.contributors
         computing = serving(context)
         uplinks = {peer: speeds.links([peer])[0] for peer in computing if speeds.has_uplink(peer)}
-        uplinks = {peer: rate for peer, rate in uplinks.items() if peer in contributors and rate > SLOWEST_UPLINK}
-        believed = self.speeds(list(uplinks))
-        homes = [Offer(believed[peer], rate) for peer, rate in uplinks.items()]
+        uplinks = {peer: rate for peer, rate in uplinks.items() if peer in contributors and self._is_reading(peer)}
+        believed = self.speeds([peer for peer, rate in uplinks.items() if rate > SLOWEST_UPLINK])
+        homes = [Offer(speed, uplinks[peer]) for peer, speed in believed.items()]
         cards = [speeds.of(peer) for peer in computing if peer not in contributors]
         self.needed_uplink = needed_uplink(context.setup, cards, homes)
-        self.standing_by = {peer: rate for peer, rate in uplinks.items() if not self._has_uplink(peer)}
+        self.standing_by = {peer: rate for peer, rate in uplinks.items() if rate < self.least_rate}
+
+    @property
+    def least_rate(self) -> float:
+        """The bytes/s below which a contributor stands by."""
+        return MEASURING_ERROR * self.needed_uplink
+
+    def _is_reading(self, peer: str) -> bool:
+        """Whether a member's rate is one that it has reported. A suspension sets its uplink to the lowest rate, too."""
+        context = self._context
+        if context.speeds.links([peer])[0] > SLOWEST_UPLINK:
+            return True
+        is_reset = peer in self._suspensions and not context.speeds.is_downlink_slower(peer)
+        return context.decision.level >= LINKS_LEVEL and not is_reset
 
     def end_round(self) -> list[str]:
         """Return the members that get work again."""
@@ -173,4 +187,4 @@ class Standings:
     def _has_uplink(self, peer: str) -> bool:
         """Whether it has measured enough. One that only says so misses the next deadline, and waits twice as long."""
         (rate,) = self._context.speeds.links([peer])
-        return rate > SLOWEST_UPLINK and rate >= MEASURING_ERROR * self.needed_uplink
+        return rate > SLOWEST_UPLINK and rate >= self.least_rate

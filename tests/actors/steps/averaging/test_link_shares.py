@@ -8,7 +8,7 @@ import random
 import pytest
 
 from actors.steps.averaging.link_shares import Party, round_shares, whole_weights
-from actors.steps.rounds.flowing.site_rates import SiteRates
+from actors.steps.rounds.flowing.site_rates import DOWN, UP, SiteLoad, SiteRates
 
 
 def stage(home_up, lab_up, lab_down, home_down=100.0):
@@ -83,3 +83,10 @@ def test_a_sites_rate_follows_what_averages_have_moved():
     assert believed == [125, 125, 50, 51, 52, 75]
     assert (up.within(10.0), up.within(1000.0)) == (75, 75)
     assert SiteRates().of("site-lab", 0, 100.0)[0].within(10.0) == 10
+
+
+@pytest.mark.parametrize(("too_slow", "believed"), [((), [100, 50]), ([UP], [5, 100])])
+def test_a_late_average_only_halves_the_busiest_direction_unless_most_homes_name_the_cause(too_slow, believed):
+    rates = SiteRates().of("site-lab", 0, 100.0)
+    SiteLoad(frozenset(), rates, (80.0, 100.0), True, DOWN).averaged(20.0, was_late=True, too_slow=too_slow)
+    assert [rate.believed for rate in rates] == believed

@@ -13,6 +13,7 @@ from actors.steps.core import effects
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.useful_uplink import MBIT
 from actors.steps.protocol import StepProtocol
+from actors.steps.rounds.flowing.sharing import sharing_of
 from benchmarks.open.world import OpenRunWorld
 from tests.actors.steps.worlds.small_runs import home, small_run
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes, workers
@@ -171,3 +172,24 @@ def test_an_average_does_not_wait_for_a_home_whose_downlink_is_thin():
         record = world.next_round()
     assert "c0" not in workers(record)
     assert world.profiles[-1].average_s < clean_s + 1.5 * world.setup.heartbeat_s
+
+
+def test_one_slow_home_lowers_no_rate_of_the_lab_and_one_that_claims_next_to_nothing_stands_by():
+    world = timed([home(20)] * 5, 1000, 1000, rounds=1)
+    context = world.leader.core.context
+    memory = world.leader.core._leader.flow
+    rates = memory.site_rates.of("site-lab", 0, 0.0)
+    before = [rate.believed for rate in rates]
+    clean_s = world.profiles[-1].average_s
+    world.site("c0").up.rate = 11 * MBIT
+    assert "c0" in workers(world.next_round()) and world.profiles[-1].average_s > 1.5 * clean_s
+    assert all(rate.believed >= old > 0 for rate, old in zip(rates, before, strict=True))
+
+    counts = {one.peer_id: int(not context.is_holder(one.peer_id)) for one in context.view.replicas(0)}
+    claimant = world.named("c1").peer
+    for learn in (context.speeds.learn_uplinks, context.speeds.learn_downlinks):
+        learn({claimant: 1.0})
+        memory.standings.review_uplinks()
+        assert claimant in memory.standings.standing_by
+        assert sharing_of(context, memory, {0: counts}, 0).planned_s < 3 * clean_s
+        learn({claimant: 20 * MBIT})
