@@ -445,6 +445,7 @@ class FlowAverages(RoundAverages):
         slowest = sorted((rate, peer) for peer, rate in self._memory.standings.standing_by.items())[:MAX_NAMED]
         standing_by = tuple((context.name(peer), rate) for rate, peer in slowest)
         thin = tuple(context.name(peer) for _, peer in slowest if context.speeds.is_downlink_slower(peer))
+        thin = thin if context.decision.level >= LINKS_LEVEL else ()
         codec_learned = codec_learned and hands_on_sums(context)
         return replace(record, codec_learned=codec_learned, standing_by=standing_by, thin_downlinks=thin)
 
