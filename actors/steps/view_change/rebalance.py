@@ -46,7 +46,7 @@ NO_LOSS = 0.99
 the site's link, so it does not wait for a gain."""
 LINK_ROOM = 1.4
 """Nobody can measure a site's link. It is believed to carry this many times the most that it has carried in the work of
-a round, which includes the time to fill and drain the pipeline."""
+a round, which includes the time to fill and drain the pipeline. One that is not full has at least `LAB_UPLINK`."""
 
 
 @dataclass(frozen=True)
@@ -207,7 +207,7 @@ class _Placement:
         rate = min(self.sums.values())
         for site, times in crossings(len(self.replicas), workers).items():
             if times and (peak := context.speeds.site_peaks.get(site)):
-                rate = min(rate, LINK_ROOM * peak / times)
+                rate = min(rate, max(LINK_ROOM * peak, context.speeds.site_floors.get(site, 0.0)) / times)
         return rate
 
     def moves_to(self, target: int, sources: Iterable[int], factor: float) -> Iterator[Move]:

@@ -19,7 +19,7 @@ from actors.steps.core.part import Part, on_message
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.site_load import Worker, crossings, link_of
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.useful_uplink import MBIT
+from actors.steps.core.useful_uplink import LAB_UPLINK, MBIT
 from actors.steps.pipeline.messages import LeftOut, PassLog
 from actors.steps.rounds.flowing.holder_rates import HolderRates
 from actors.steps.rounds.flowing.ledger import RoundLedger
@@ -31,6 +31,8 @@ from actors.steps.rounds.flowing.standings import MAX_ROUNDS_OUT, Cause, Standin
 
 AT_PACE = 1.5
 """A downlink that would have carried up to this many parts during an average has been busy with it throughout."""
+FULL_LINK = 0.6
+"""A site's link may be full if tensors were on their way to or from a founder for this share of a round's work."""
 
 
 @dataclass
@@ -164,6 +166,7 @@ class FlowMemory(Part):
             return
         self.open()
         self._note_site_peaks(change.decision)
+        self._note_site_floors(change.decision)
         self.holder_rates.end_round()
         self.site_rates.end_round()
         self.pace.end_round()
@@ -182,6 +185,21 @@ class FlowMemory(Part):
         peaks = self._context.speeds.site_peaks
         for site, times in crossings(self._context.setup.stages, workers).items():
             peaks[site] = max(peaks.get(site, 0.0), times * record.tokens / record.work_seconds)
+
+    def _note_site_floors(self, decision: Decision) -> None:
+        """A run that was always slow has never shown what a site's link can carry."""
+        record = decision.record
+        if record is None or not (record.flows and decision.has_details):
+            return
+        busy_s: dict[str, float] = {}
+        for member in decision.members:
+            site = link_of(decision, member.peer_id)
+            if site is not None and (profile := record.profiles.get(member.name)):
+                busy_s[site] = max(busy_s.get(site, 0.0), profile.sending, profile.receiving)
+        one_way_bytes = max(record.boundary_bytes.values(), default=0) / 2
+        floor = LAB_UPLINK * record.tokens / one_way_bytes if one_way_bytes else 0.0
+        with_room = (site for site, seconds in busy_s.items() if seconds < FULL_LINK * record.work_seconds)
+        self._context.speeds.site_floors = dict.fromkeys(with_room, floor)
 
     def plan_adopted(self) -> None:
         """Voters get whole plans, so that any of them can continue the round."""

@@ -159,7 +159,7 @@ def test_no_replica_moves_to_a_stage_that_is_too_large_for_it() -> None:
     assert due_move(context, "abcd") == Move("c", 0, 1, 1.0, 2.0)
 
 
-def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000):
+def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000, floor=0.0):
     """Each stage has this many homes and cards of the lab, which make 30 tokens/s. The last one is reserved."""
     kinds = {"home": homes, "card": cards, "holder": [2] * len(homes)}
     members = [
@@ -190,6 +190,7 @@ def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000):
     )
     context.speeds.learn({peer: home if peer.startswith("home") else 30.0 for peer in peers})
     context.speeds.site_peaks[""] = peak
+    context.speeds.site_floors[""] = floor
     context.times.changed_step = 0
     context.times.changed_at = 0.0
     return context
@@ -203,6 +204,8 @@ def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000):
         ([3, 3, 3], [0, 0, 0, 8], {}, (3, 0)),  # three cards together double the speed
         ([12, 8, 12], [0, 0, 0, 8], {"peak": 1000.0}, (3, 1)),
         ([12, 8, 12], [0, 0, 0, 8], {"peak": 80.0}, None),  # the lab's link has never carried that much
+        ([12, 8, 12], [0, 0, 0, 8], {"peak": 80.0, "floor": 1000.0}, (3, 1)),  # but it is far from full
+        ([12, 12, 12], [0, 0, 0, 7], {"peak": 80.0, "floor": 1000.0}, None),
         ([12, 12, 8], [0, 0, 0, 8], {"peak": 80.0}, (3, 2)),  # next to the last stage, a card needs no more of it
         ([12, 0, 12], [0, 0, 0, 8], {"peak": 1.0}, (3, 1)),
         ([9, 9, 9], [0, 1, 0, 4], {}, (1, 3)),  # it gains nothing there, and takes the link

@@ -6,6 +6,7 @@ import pytest
 
 from actors.interface.status import ContributorStatus, MeshStatus, RunPhase
 from actors.steps.core.useful_uplink import MBIT
+from actors.steps.rounds.flowing.memory import FlowMemory
 from benchmarks.open.world import OpenRunWorld
 from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
 from tests.actors.steps.worlds.small_runs import home, small_run
@@ -56,6 +57,8 @@ def test_the_status_names_what_bounds_the_work(up, down, lab, named):
         getattr(world.site("lab"), direction).rate = mbit * MBIT
     for _ in range(2 if lab else 0):
         world.next_round()
+    if lab:
+        assert not world.leader.core.context.speeds.site_floors
     homes = tuple(ContributorStatus(node.name, "", 0) for node in world.contributors)
     status = MeshStatus("", RunPhase.TRAINING, 0, 0, 0, "", "", (), (), (), {}, contributors=homes)
     assert round_bottleneck(replace(status, latest=world.rounds[-1][1].record)).sentence.startswith(
@@ -72,3 +75,6 @@ def test_the_leader_measures_long_trips_and_what_the_labs_link_has_carried():
     assert 0.8 < speeds.transit_s < 2.5  # a round trip to the lab takes a second
     (peak,) = speeds.site_peaks.values()
     assert peak == pytest.approx(record.tokens / record.work_seconds, rel=0.2)
+    decision = replace(world.rounds[-1][1], record=replace(record, boundary_bytes={0: 2000 * record.tokens}))
+    FlowMemory(world.leader.core.context)._note_site_floors(decision)  # the world counts no bytes of its own
+    assert list(speeds.site_floors.values()) == [pytest.approx(500 * MBIT / 1000)]
