@@ -73,8 +73,8 @@ def trained_config(arm: Arm) -> RunConfig:
     """Return an arm's config. One of `EXAMPLES` gets its method: SOAP with one basis, or a projection."""
     config = arm.config
     if arm.label.startswith(SOAP):
-        options = {"sides": 1, "beta1": config.optimizer.muon_momentum}
-        return replace(config, optimizer=replace(config.optimizer, name=SOAP, options=options))
+        one_basis = {"sides": 1, "beta1": config.optimizer.muon_momentum}
+        return replace(config, optimizer=replace(config.optimizer, name=SOAP, options=one_basis))
     if not arm.label.startswith(PROJECTED):
         return config
     ratio = ratio_with_same_codes(config, round(PROJECTED_SHARE * config.model.hidden_size), config.train.seq_len)
