@@ -66,7 +66,7 @@ def _meant(who: object, founders: Sequence[ParticipantSpec], key: str) -> tuple[
             f"{key}.who={unknown[0]} is none of the run's first participants. Use a name, a stage such as stage-0, "
             "or a replica such as stage-0/0."
         )
-    return tuple(dict.fromkeys(name for word in words for name in meanings[word]))
+    return tuple(dict.fromkeys(name for word in words for name in meanings[str(word)]))
 
 
 def share(world: RuntimeWorld, sites: Sequence[SharedSite]) -> None:
