@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -75,7 +75,7 @@ class RoundRecorder:
         self.first_export_at = math.inf
         self.carried: Counter[tuple[Site, Site, str]] = Counter()
         """(Sender's site, receiver's site, kind) -> bytes."""
-        self.computed_s: Counter[tuple[int, str]] = Counter()
+        self.computed_s: defaultdict[tuple[int, str], float] = defaultdict(float)
         """(Stage, member) -> the seconds of its passes."""
 
     def profile(self, now: float, tokens: int, sites: Iterable[Site]) -> RoundProfile:

@@ -240,7 +240,8 @@ class OpenRunWorld(OpenStepWorld):
         return world
 
     def _protocol(self, setup: StepSetup, me: Voter, *given: Any, **named: Any) -> StepProtocol:
-        return StepProtocol(setup, me, *given, **named, profile=lambda: self.machines[me.name].profile())
+        named["profile"] = lambda: self.machines[me.name].profile()
+        return StepProtocol(setup, me, *given, **named)
 
     # Machines and sites
 
