@@ -39,6 +39,7 @@ from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.view_change.empty_stages import stages_to_restore, stand_in
 from actors.steps.view_change.rebalance import due_move, founder_move, successor
+from actors.steps.view_change.rollback import lost_stages
 from checkpoint.format.holdings import Holdings
 
 UNNOTICED_LOSS_S = 30.0
@@ -303,7 +304,8 @@ def next_view(
     idle = idle and not evidence
     if idle:
         lost = stages_to_restore(context, member_reports)
-        draft.admit(lost)
+        # The rollback also restores the stages whose members are here, but have lost their state.
+        draft.admit(lost_stages(context, member_reports, member_reports.missing_stages()) if lost else ())
         draft.assign()
         if lost and (draft.view, draft.assignments) == (view.members, decision.assignments):
             draft.stand_in(lost)

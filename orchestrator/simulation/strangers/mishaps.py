@@ -142,7 +142,7 @@ def thin_downlink(world: OpenWorld, home: Home, rng: random.Random) -> None:
 
 def passing_holder_lost(world: OpenWorld, home: Home, rng: random.Random) -> None:
     """The next holder that passes a sum on inside its site is lost at that moment."""
-    fault = rng.choice([reboot, sleep])  # it returns, since `OF_HOLDERS` may take the stage's other holder for good
+    fault = rng.choice([reboot, switch_off, sleep])
 
     def lose(holder: Home) -> None:
         world.reached["a holder was lost while it passed sums on"] += 1

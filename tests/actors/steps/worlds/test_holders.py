@@ -122,6 +122,21 @@ def test_a_stage_that_only_contributors_hold_returns_to_its_checkpoint_with_a_st
     run.until(lambda: run.takes_part("c0"))
 
 
+@pytest.mark.slow
+def test_a_card_that_returns_to_a_stage_without_a_state_holds_up_no_stand_in() -> None:
+    run = HeldRun(8, gpus=2, rebalance=True, checkpoint_interval=4, on_stage_lost=LostStagePolicy.ROLLBACK)
+    run.until(lambda: len(run.names(1)) == 4 and run.store.complete)
+    cards = sorted(run.names(1))
+    run.kill("s0r1")  # it has moved here
+    run.until(lambda: "s0r1" not in run.names(1))
+    run.kill(*sorted(HOLDERS), *sorted(run.names(1)))
+    for card in map(run.named, cards):
+        run.disks.snapshots.pop(card.peer, None)
+        run.restart(card, memory=True)
+    run.until(lambda: run.decision.rollbacks)
+    run.until(lambda: run.takes_part("c0") and run.takes_part("s0r1"))
+
+
 @pytest.mark.parametrize("misdeed", ["forges hashes", "sends nothing"])
 @pytest.mark.slow
 def test_a_newcomer_fetches_from_holders_and_contributors_whatever_one_of_those_does(misdeed: str) -> None:
