@@ -71,12 +71,9 @@ class LostStageWatch:
             self._since = context.now
             if setup.on_stage_lost is LostStagePolicy.ROLLBACK:
                 context.out.append(ListCheckpoints())  # the members that knew of the newest one may be lost
-        lost_at = max(min(self._since, context.times.stage_lost_at.get(stage, math.inf)) for stage in lost)
+        due_at = max(map(self._awaited_until, lost))
         listed_by = self._since + min(setup.heartbeat_s, setup.min_timeout_s)
-        waited_s = self._patience_s()
-        if setup.layout.has_holders:
-            waited_s = max(patience_s(context, stage) for stage in lost)
-        left = max(lost_at + waited_s, listed_by) - context.now
+        left = max(due_at, listed_by) - context.now
         if left > 0:
             context.timeouts.after(context.now, ("lost",), left, "")
             return NoRollback(why)
@@ -105,6 +102,12 @@ class LostStageWatch:
             context.timeouts.after(context.now, ("lost",), setup.min_timeout_s, "")
             context.out.append(ListCheckpoints())
         return NoRollback(f"{why}, and {result.reason}")
+
+    def _awaited_until(self, stage: int) -> float:
+        """Return when the wait for a lost stage ends. A later loss of another stage does not make it begin again."""
+        context = self._context
+        lost_at = min(self._since, context.times.stage_lost_at.get(stage, math.inf))
+        return lost_at + (patience_s(context, stage) if context.setup.layout.has_holders else self._patience_s())
 
     def _has_had_checkpoint(self) -> bool:
         saved = self._context.saved

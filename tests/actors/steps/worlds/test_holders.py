@@ -133,7 +133,8 @@ def test_a_card_that_returns_to_a_stage_without_a_state_holds_up_no_stand_in() -
     for card in map(run.named, cards):
         run.disks.snapshots.pop(card.peer, None)
         run.restart(card, memory=True)
-    run.until(lambda: run.decision.rollbacks)
+    run.until(lambda: run.names(0).intersection(cards))
+    run.until(lambda: run.decision.rollbacks, 3 * run.setup.min_timeout_s)  # the holders have had their time
     run.until(lambda: run.takes_part("c0") and run.takes_part("s0r1"))
 
 
