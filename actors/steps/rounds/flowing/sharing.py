@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import median_low
 
 from actors.steps.averaging.link_shares import OVERRATED, Party, round_shares, whole_weights, with_shares
 from actors.steps.core.founders import founders_among, site_of
@@ -111,6 +112,9 @@ def _links(context: StepContext, memory: FlowMemory, stage: int, counts: Counts)
     founders = founders_among(context, counts)
     open_stages = max(1, context.setup.stages - len(context.setup.layout.reserved))
     first_guess = LAB_UPLINK / open_stages / max(1, sum(members[0] in founders for members in behind))
+    # A home that reports less stands by from the next round on. Until then it must not set the stage's time.
+    # Where most senders have less, they work because the stage has nobody else, and their rates count.
+    least_rate = min(memory.standings.least_rate, median_low(speeds.links(senders) or [0.0]))
     links = []
     for members in behind:
         first = members[0]
@@ -123,8 +127,7 @@ def _links(context: StepContext, memory: FlowMemory, stage: int, counts: Counts)
             up = rates[0].within(SITE_MARGIN * sum(speeds.uplinks(cards or holders or members)))
             down = rates[1].believed
         elif parts:
-            # A home that reports less stands by from the next round on. Until then it must not set the stage's time.
-            least = 0.0 if first in founders else memory.standings.least_rate
+            least = 0.0 if first in founders else least_rate
             up = max(least, uplinks[first])
             down = max(least, DOWNLINK_MARGIN * speeds.downlinks([first])[0])
         else:
