@@ -12,9 +12,10 @@ import pytest
 from tests.docs.pages import ROOT, blocks
 from tests.system.conftest import HANGS_S
 
-pytestmark = [pytest.mark.system, pytest.mark.large, pytest.mark.usefixtures("no_forks")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 
 
+@pytest.mark.large
 def test_the_readmes_job_trains_and_leaves_its_report_at_home(tmp_path):
     commands = [command for block in blocks(ROOT / "README.md") for command in block.commands]
     (line,) = (command for command in commands if command.startswith("scripts/with-ray"))
