@@ -15,6 +15,8 @@ MIN_MEASURED_S = 0.1
 """Shorter transfers give no rate: buffers take most of their bytes."""
 CONVINCING_BYTES = 4 << 20
 """If so much has passed since the last fading, the line has at least that rate, however slow it was before."""
+BUFFERED_S = 1.0
+"""A tensor that seems to arrive in less time may have waited in a socket's buffer."""
 FIRST_WINDOW_S = 0.125
 FEWEST_WINDOWS = 8
 MOST_WINDOWS = 32
@@ -106,10 +108,13 @@ class DownloadTime(LineTime):
         self._window_s = FIRST_WINDOW_S
         self._windows = [0.0] * MOST_WINDOWS
         """The bytes that have arrived in each window since the last fading."""
+        self._proven_rate = 0.0
+        """The most that a single tensor has shown the link to carry since then."""
 
     def add_transfer(self, peer: str, nbytes: int, began: float, ended: float) -> None:
         """Add an interval in which this many bytes arrived from a peer."""
         super().add_transfer(peer, nbytes, began, ended)
+        self._proven_rate = max(self._proven_rate, nbytes / max(BUFFERED_S, ended - began))
         busy_s = self.seconds - self._faded_at_s
         while busy_s >= MOST_WINDOWS * self._window_s:
             self._window_s *= 2
@@ -130,11 +135,14 @@ class DownloadTime(LineTime):
         rates = sorted(nbytes / self._window_s for nbytes in self._windows[:complete])
         if len(rates) < FEWEST_WINDOWS or rates[len(rates) // 2] < STEADY * rates[-1]:
             return 0.0
-        return rates[3 * len(rates) // 4]
+        rate = rates[3 * len(rates) // 4]
+        # A thin sender keeps the line busy for so long that the windows hide what came faster.
+        return 0.0 if self._proven_rate > 2 * rate else rate
 
     def fade(self) -> None:
         """Also begin the windows anew, so that a link that has fallen or recovered shows in the very next round."""
         super().fade()
+        self._proven_rate = 0.0
         self._window_s = FIRST_WINDOW_S
         self._windows = [0.0] * MOST_WINDOWS
 

@@ -72,3 +72,11 @@ def test_a_downlink_is_a_limit_only_while_tensors_arrive_at_one_rate(senders):
         assert line.limit_bytes_per_s() == 0
         receive(line, [rate] * 300, senders)
         assert line.limit_bytes_per_s() == pytest.approx(rate)
+
+
+@pytest.mark.parametrize(("fast_bytes", "limit"), [(0, 1e6), (10_000_000, 0)])
+def test_a_thin_sender_does_not_pass_for_the_downlink_of_one_who_gets_a_tensor_faster(fast_bytes, limit):
+    downloads = DownloadTime()
+    downloads.add_transfer("lab", fast_bytes, 0.0, 0.4)
+    downloads.add_transfer("thin", 4_000_000_000, 0.4, 4000.4)
+    assert downloads.limit_bytes_per_s() == pytest.approx(limit, rel=0.01)
