@@ -14,7 +14,7 @@ from actors.steps.pipeline.messages import PassLog
 from actors.steps.rounds.flowing.ledger import RoundLedger
 from actors.steps.rounds.flowing.phases import FlowWorkPhase
 from orchestrator.simulation.network import Quality
-from orchestrator.simulation.strangers import seeds, sybil
+from orchestrator.simulation.strangers import forgeries, seeds, sybil
 from orchestrator.simulation.strangers.audit import OpenAudit
 from orchestrator.simulation.strangers.world import OpenWorld
 from orchestrator.simulation.trace import Violation
@@ -171,6 +171,26 @@ def test_a_validation_loss_that_the_leader_has_missed_is_told_again(tmp_path, mo
         world.until(lambda: 0 in world.invariants.steps, 300)
         assert missed and world.invariants.steps[0].validation_loss is not None
         assert not world.invariants.notes["late"]
+
+
+def test_contributors_cannot_forge_the_last_validation_loss(tmp_path):
+    """It is computed in an exact step, whose origins report the losses."""
+    with small_world(tmp_path, interval=3, flowing=True, steps=12) as world:
+        homes = joined(world, 3)
+
+        def forge():
+            for participant in (home.participant for home in homes if home.participant is not None):
+                if participant.context.step == 12:
+                    for to, message in forgeries.forged_done(participant, world.kernel.rng):
+                        forged.append(message)
+                        participant.context.send(to, message)
+            if not world.decision.finished:
+                world.kernel.after(0.01, forge)
+
+        forged = []
+        forge()
+        finish(world)
+        assert forged and world.invariants.steps[12].validation_loss < 10
 
 
 def test_a_contributor_cannot_claim_a_microbatch_that_has_never_reached_the_founder_after_it(tmp_path):

@@ -14,6 +14,7 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink
+from actors.steps.core.founders import founders_among
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import MAX_DOUBLINGS
@@ -291,7 +292,7 @@ class Planner(RoundPlanner):
         stages = self._averaging_workers() if left.are_repeats else self._active
         choice = choose(
             stages,
-            member_reports.origins(),
+            self._origins(workers),
             {peer: context.speeds.of(peer) for peer in workers},
             member_reports.unreachable,
             self.lateness,
@@ -318,6 +319,15 @@ class Planner(RoundPlanner):
         else:
             chosen = {key: PlannedRoute(place, *choice.choose(key[1], self._holders(key))) for key in new}
         return {key: kept[key] if key in kept else chosen[key] for key in keys}
+
+    def _origins(self, workers: list[str]) -> list[str]:
+        """An origin reports the loss, and the run's last validation should not rest on a stranger's word."""
+        reports = self._member_reports
+        origins = reports.origins()
+        if not self.closing:
+            return origins
+        readers = [peer for peer in workers if reports.reports[peer].data_ok]
+        return founders_among(self._context, origins) or founders_among(self._context, readers) or origins
 
     def _shared_routes(self, place: PlanNumber, choice: RouteChoice, keys: list[Key]) -> dict[Key, PlannedRoute]:
         """Return routes for repeats. They go to the lanes in turn, although a lost member's are all of one lane."""
