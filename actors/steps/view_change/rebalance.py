@@ -86,12 +86,13 @@ def best_move(
     return best
 
 
-def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
+def due_move(context: StepContext, workers: Collection[str], without_work: Collection[str] = ()) -> Move | None:
     """Return the move that is due now, if any.
 
     Args:
         context: shared state.
         workers: members that compute in this step.
+        without_work: those of them that get no microbatches for now, and so do not carry their stage.
     """
     setup = context.setup
     spares = set(context.decision.spares)
@@ -99,6 +100,7 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
     quiet = context.now - context.times.changed_at >= STEADY_TIMEOUTS * setup.min_timeout_s
     if not (setup.rebalance and quiet) or pending(context) or len(workers) < len(members):
         return None
+    members = [member for member in members if member.peer_id not in without_work]
     speeds: dict[int, dict[str, float]] = {stage: {} for stage in range(setup.stages)}
     carried = carried_speeds(context, {member.peer_id: member.stage for member in members})
     for member in members:

@@ -159,11 +159,11 @@ class _Draft:
                 self.members.setdefault(peer, voter)
                 self.spares = self.spares | {peer} if join.report.spare else self.spares - {peer}
 
-    def assign(self) -> None:
+    def assign(self, without_work: Collection[str] = ()) -> None:
         """Give a stage to each participant that has none: the slowest one that fits, or one that needs its store."""
         context = self._context
         waiting = self._admission_queue
-        strength = strengths(context, waiting.leaving)
+        strength = strengths(context, (*waiting.leaving, *without_work))
         has_holders = context.setup.layout.has_holders
         spares = self.spares & context.peers.reachable if has_holders else self.spares  # a holder is replaced
         standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in spares)
@@ -261,7 +261,7 @@ class _Draft:
         ready = [peer for peer in self._member_reports.workers() if peer not in without_work]
         move = founder_move(self._context, ready, spent=spent)
         if move is None and not spent:
-            move = due_move(self._context, self._member_reports.active_workers())
+            move = due_move(self._context, self._member_reports.active_workers(), without_work)
         if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed
             return
         replicas = self._context.view.replicas(self.members[move.peer].stage)
@@ -306,7 +306,7 @@ def next_view(
         lost = stages_to_restore(context, member_reports)
         # The rollback also restores the stages whose members are here, but have lost their state.
         draft.admit(lost_stages(context, member_reports, member_reports.missing_stages()) if lost else ())
-        draft.assign()
+        draft.assign(without_work)
         if lost and (draft.view, draft.assignments) == (view.members, decision.assignments):
             draft.stand_in(lost)
     if idle and not spent:
