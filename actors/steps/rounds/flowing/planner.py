@@ -44,6 +44,8 @@ USUAL_TRIP = 1.15
 """Where memory bounds the work in flight, a trip takes this many times the quickest. Measured in virtual time."""
 REFILL = 0.25
 """The share of that which is released at once. Smaller batches follow speeds sooner, and need more plans."""
+GATHERED_REFILL = 0.125
+"""The same where results are gathered. They come in waves, and large batches would add to those."""
 IDLE = 0.35
 """With less than this share under way, cards begin to wait."""
 QUIET = 10.0
@@ -249,6 +251,11 @@ class FlowPlanner(RoundPlanner):
         window = min(window, self.memory.window or window)
         return min(window, HOLDER_IN_FLIGHT * self._computing_holders or window)
 
+    @property
+    def _allows_for_gathering(self) -> bool:
+        """In a large mesh, the origins and the last stage gather their results for a heartbeat."""
+        return self._context.is_large and self._context.decision.level >= LINKS_LEVEL
+
     def _due(self) -> list[Key]:
         """Return the microbatches to release now."""
         led = self.memory.led
@@ -256,7 +263,8 @@ class FlowPlanner(RoundPlanner):
         keys = [key for key in keys if key not in led.flights]
         room = self._window - len(led.flights)
         allowed = self._limit - led.released
-        if not self.planned or room >= min(allowed, REFILL * self._window):
+        refill = GATHERED_REFILL if self._allows_for_gathering else REFILL
+        if not self.planned or room >= min(allowed, refill * self._window):
             keys += [(Purpose.TRAIN, index) for index in range(led.released, led.released + min(room, allowed))]
         return keys
 
@@ -529,6 +537,8 @@ class FlowPlanner(RoundPlanner):
         rate = min(sum(speeds[peer] for peer in replicas) for replicas in self._active)
         trip = trip_times(setup, times, self._context.speeds.transit_s)[0]
         trip = max(trip, self.memory.pace.shortest_s / setup.tokens_per_microbatch)
+        if self._allows_for_gathering:  # what has returned counts as under way until the leader hears of it
+            trip += setup.heartbeat_s / setup.tokens_per_microbatch
         return math.ceil(QUEUED * max(setup.max_in_flight, rate * trip))
 
     def _extra_times(self, times: list[float]) -> dict[str, float]:

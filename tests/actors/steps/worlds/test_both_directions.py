@@ -41,6 +41,28 @@ def test_a_home_whose_downlink_falls_slows_nobody_hears_why_and_comes_back(mbit,
     assert any(world.next_round().work.get("c0") for _ in range(4))
 
 
+def test_a_newcomer_gets_the_stage_of_a_home_that_stands_by():
+    world = settled([home(200)] * 8, 3, boundary=5e6)
+    thin = world.contributors_of(1)[0]
+    world.site(thin.name).down.rate = 40 * MBIT
+    for _ in range(3):
+        record = world.next_round()
+    assert list(dict(record.standing_by)) == [thin.name]
+    world.leader.core.context.speeds.learn({thin.peer: 1e6})  # without work, its speed is only an old one
+    newcomer = world.seat(home(200))
+    world.next_round()
+    assert newcomer.core.stage == 1
+
+
+def test_cards_stay_busy_although_a_large_mesh_gathers_its_results():
+    speeds = {}
+    for max_links in (64, 8):
+        sizes = {"part": 1e5, "chunks": 8, "num_microbatches": 128, "max_in_flight": 24, "interval": 3}
+        world = settled([home(200)] * 6, 3, microbatch_s=0.18, max_links=max_links, **sizes)
+        speeds[world.leader.core.context.is_large] = world.speed()
+    assert speeds[True] >= 0.95 * speeds[False]
+
+
 @pytest.mark.parametrize(
     ("up", "down", "lab", "named"),
     [
