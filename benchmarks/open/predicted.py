@@ -95,7 +95,6 @@ def _mixed_figures() -> dict[str, float]:
         "gain_mixed_crowd_high": gain.high,
         "speed_factor_mixed_crowd": gain.speed_factor,
         "token_factor_mixed_crowd": gain.token_factor,
-        "gain_mixed_crowd_lasting_gap": outlook.alone.days / outlook.days.lasting_gap,
         "gain_mixed_crowd_300_gb": _gain(mixed_crowd(gb_per_day=300)).figure,
         "gain_mixed_crowd_projected": _gain(_with_projections()).figure,
         "days_mixed_crowd": outlook.days.measured,

@@ -8,7 +8,7 @@ from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.lab_alone import LabAlone
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.worth import scaling_law
-from orchestrator.planning.worth.prices import BEST, CAUTIOUS, WORST, Prices, Thinning
+from orchestrator.planning.worth.prices import BEST, WORST, Prices, Thinning
 from orchestrator.planning.worth.reached_loss import priced
 from sharding.plan.presets import parameter_count
 
@@ -23,7 +23,7 @@ class Gain:
     token_factor: float
     """Its tokens, over those with which the lab alone reaches the same loss."""
     low: float
-    """The figure with the worst loss penalties that our studies allow."""
+    """The figure with the worst compression, if more tokens never make up for local steps."""
     high: float
     """The figure if local steps cost what is published for a large model."""
 
@@ -41,7 +41,7 @@ def gain_over_lab(plan: RunPlan, alone: LabAlone) -> Gain:
         figure,
         speed_factor,
         token_factor,
-        low=figure * days.measured / days.cautious,
+        low=figure * days.measured / days.lasting_gap,
         high=figure * days.measured / days.published,
     )
 
@@ -55,16 +55,14 @@ class DaysToLoss:
     published: float
     """The same if local steps cost what is published for a large model."""
     lasting_gap: float
-    """The same if more tokens never make up for local steps. It rests on another study, and is no end of the range."""
-    cautious: float = 0.0
-    """The same with the worst loss penalties that our studies allow."""
+    """The same if more tokens never make up for local steps."""
 
 
 def days_to_loss(plan: RunPlan) -> DaysToLoss:
     """Return the days of the best layout. For a pretrained model, no loss penalty is known, so they are all equal."""
     days = plan.seconds_with_churn / DAY_S
     if plan.chosen.model.is_pretrained:
-        return DaysToLoss(days, days, days, days)
+        return DaysToLoss(days, days, days)
     largest = parameter_count(plan.costs.model)
 
     def scaled(prices: Prices) -> float:
@@ -72,9 +70,6 @@ def days_to_loss(plan: RunPlan) -> DaysToLoss:
 
     own = priced(plan.chosen).prices
     published = replace(BEST, thinning=own.thinning, custom_boundary=own.custom_boundary)
-    worst_boundaries = replace(own, thinning=Thinning(*map(max, own.thinning, WORST.thinning)), counts_shape=True)
-    cautious = worst_boundaries
-    if not own.is_from_trial:
-        cautious = replace(worst_boundaries, flowing_steps=CAUTIOUS.flowing_steps)
-    lasting_gap = replace(worst_boundaries, lasting_power=WORST.lasting_power)
-    return DaysToLoss(days, min(days, scaled(published)), max(days, scaled(lasting_gap)), max(days, scaled(cautious)))
+    worst_thinning = Thinning(*map(max, own.thinning, WORST.thinning))
+    lasting_gap = replace(own, thinning=worst_thinning, counts_shape=True, lasting_power=WORST.lasting_power)
+    return DaysToLoss(days, min(days, scaled(published)), max(days, scaled(lasting_gap)))

@@ -24,8 +24,8 @@ WORTH_NAMING = 1.05
 WHOLE_DAYS = 10
 """From this many days on, hours would only pretend to be known."""
 RANGE = (
-    "The low end has the worst loss penalties that the trials allow, and the high end the published one of local "
-    "steps in a large model. Both assume that more tokens make up for local steps."
+    "At the low end, more tokens never make up for local steps, and compression costs the most that we have seen. "
+    "At the high end, local steps cost what is published for a large model."
 )
 
 

@@ -115,8 +115,6 @@ BEST = Prices(MEASURED.thinning, local_steps=_price_of(1.2, replicas=8, interval
 """Local steps cost what is published for 512M parameters at width 1,536 (Belilovsky et al., arXiv 2610.19064)."""
 WORST = replace(MEASURED, thinning=Thinning(0.17, 0.33, 2.2), counts_shape=True, lasting_power=2.2)
 """The worst boundaries that we have measured or found published, and a gap of local steps that never closes."""
-CAUTIOUS = replace(WORST, flowing_steps=_price_of(1.74, replicas=8, interval=8), lasting_power=0.0)
-"""The same boundaries, and the upper end of the study of rounds. No second study of local steps is added to it."""
 
 
 def thinning_of(config: RunConfig, stages: int) -> Thinning:
