@@ -45,6 +45,8 @@ RELEASED_LEVEL = 14
 MOST_MICROBATCHES = 2048
 """Those of a round are merged until they are about so few."""
 IDLE_ROUNDS = 3
+WATCHED_ROUNDS = 2
+"""The extra checks of newcomers slow the first rounds, which would flatter every goodput."""
 MOST_SETTLING_ROUNDS = 12
 
 
@@ -363,6 +365,8 @@ def faults_and_churn(run: OpenRun) -> dict[str, float]:
     world.change_setup(layout=run.setup.layout, watches_joiners=True)
     taken = {machine.planned.name for machine in world.machines.values()}
     world.door.come([home for home in run.homes if home.name not in taken])
+    for _ in range(WATCHED_ROUNDS):
+        _next_round(world, "watched as newcomers")
     copies = Copies()
     single_faults(world, copies)
     clean = world.speed()
