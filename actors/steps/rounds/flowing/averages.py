@@ -361,14 +361,18 @@ class FlowAverages(RoundAverages):
         return super().add(sender, message)
 
     def awaits_probe(self, peer: str) -> bool:
-        """Whether a listener's report is worth a wait, as it may show that its link has recovered.
+        """Whether a listener's report is worth a wait, as it may show that its link has recovered."""
+        return self._memory.standings.probes(peer) and not self.is_always_late(peer)
 
-        One that lacks the average because of its downlink would be late in every round. Once that has recovered, it is
-        in time without help.
+    def is_always_late(self, peer: str) -> bool:
+        """Whether a listener would be waited for in every round. Once its downlink recovers, it is in time anyway.
+
+        One that never gets the average in time has no chance to report the rate of that downlink.
         """
         context = self._context
-        is_hopeless = peer in self._memory.unready or context.speeds.has_downlink(peer)
-        return self._memory.standings.probes(peer) and not (is_hopeless and context.decision.level >= LINKS_LEVEL)
+        if context.decision.level < LINKS_LEVEL or peer not in context.decision.contributors:
+            return False
+        return peer in self._memory.unready or context.speeds.has_downlink(peer)
 
     @property
     def founders_are_ready(self) -> bool:

@@ -346,8 +346,8 @@ class FlowAveragePhase(BaseAveragePhase):
         senders = list(filter(self._averaging.sends, late))
         is_wanted = founders_among(context, late) or any(map(self._averaging.awaits_probe, late))
         patience_s = context.setup.grace_s if is_wanted else context.setup.heartbeat_s
-        if all(peer in context.decision.contributors and context.speeds.has_downlink(peer) for peer in late):
-            patience_s *= CHECK_HEARTBEATS  # they would be waited for in every round
+        if all(map(self._averaging.is_always_late, late)):
+            patience_s *= CHECK_HEARTBEATS
         if senders:
             patience_s = max(2 * context.setup.grace_s, READY_SHARE * (led.founders_ready_at - led.drained_at))
         # Each order needs new reports, which take a moment.

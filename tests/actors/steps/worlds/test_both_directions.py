@@ -41,6 +41,20 @@ def test_a_home_whose_downlink_falls_slows_nobody_hears_why_and_comes_back(mbit,
     assert any(world.next_round().work.get("c0") for _ in range(4))
 
 
+def test_a_listener_that_never_gets_the_average_in_time_is_hardly_waited_for():
+    world = settled([home(200)] * 5, boundary=5e6)
+    world.site("c0").down.rate = 40 * MBIT
+    world.fault("freeze-shard", world.named("c0"), 40.0)
+    for _ in range(4):
+        world.next_round()
+    assert not world.leader.core.context.speeds.has_downlink(world.named("c0").peer)
+    with_thin_home = world.profiles[-1].average_s
+    world.fault("leave", world.named("c0"))
+    for _ in range(2):
+        world.next_round()
+    assert with_thin_home < world.profiles[-1].average_s + world.setup.heartbeat_s * 0.75
+
+
 def test_a_newcomer_gets_the_stage_of_a_home_that_stands_by():
     world = settled([home(200)] * 8, 3, boundary=5e6)
     thin = world.contributors_of(1)[0]
