@@ -10,7 +10,7 @@ from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from actors.steps.planning.stage_attempts import StageAttempts
-from actors.steps.routing.connected_workers import disconnected, find_route
+from actors.steps.routing.connected_workers import disconnected, find_route, stranded
 
 MAX_RESETS = 4
 """After more resets in a slot, workers must reach all workers of neighbouring stages. A higher value repeats more work
@@ -199,11 +199,18 @@ class MemberReports:
         founders = founders_among(self._context, workers) if is_open else []
         stages = self.by_stage(workers)
         self.disconnected = disconnected(stages, self.unreachable, corpus, strict=strict, founders=founders)
+        # A contributor that reaches only idle holders would keep those of its own stage idle, too.
+        while founders and (strangers := self._stranded().difference(founders)):
+            self.disconnected |= strangers
         for peer in sorted(self.disconnected):
             self.counted.forget(peer)
         for peer in sorted((before - self.disconnected) & self.reports.keys()):
             self.take(peer, self.reports[peer])
         return self.disconnected - before
+
+    def _stranded(self) -> set[str]:
+        stages = self.by_stage(self.active_workers())
+        return stranded(stages, self.unreachable) if all(stages) else set()
 
     @property
     def has_route(self) -> bool:

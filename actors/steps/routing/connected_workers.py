@@ -93,6 +93,11 @@ def disconnected(
     return found
 
 
+def stranded(stages: Sequence[Collection[str]], unreachable: Unreachable) -> set[str]:
+    """Return the workers that reach nobody in a neighbouring stage, if no route is left."""
+    return set() if find_route(stages, unreachable) else _cut_off(stages, unreachable)
+
+
 def _rank(pairs: Collection[tuple[str, str]], corpus: Collection[str]) -> Callable[[str], tuple[bool, int, int, str]]:
     """How much is gained without a worker. `pairs`: (who reports it, who cannot be reached) in one stage.
 

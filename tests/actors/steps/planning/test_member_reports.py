@@ -9,6 +9,7 @@ import pytest
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.planning.member_reports import MemberReports
+from sharding.config import LayoutConfig
 from tests.actors.steps.support.builders import (
     CONFIG,
     commit_of,
@@ -128,6 +129,17 @@ def test_the_only_member_with_the_corpus_is_readmitted() -> None:
     found = member_reports(**dict.fromkeys("abc", report_of(data_ok=False)))
     found.excluded.add("d")
     assert found.readmit() == {"d"} and found.origins() == ["d"]
+
+
+def test_a_contributor_that_reaches_only_a_holder_of_the_next_stage_cannot_stop_the_run() -> None:
+    members = voters(stranger=0, holder0=0, card1=1, holder1=1, card2=2)
+    peers = [member.peer_id for member in members]
+    decision = decision_of(members, reserved=(2,), spares=("holder0", "holder1"), tickets={"door/1": "stranger"})
+    layout = LayoutConfig(stages=3, reserved_stages=[-1], holders=1)
+    context = context_of(decision, "card2", peers, stages=3, layout=layout)
+    reports = survey_of(context, **dict.fromkeys(peers, report_of()) | {"stranger": report_of(unreachable=("card1",))})
+    assert reports.exclude_unreachable() == {"stranger"}
+    assert reports.has_route
 
 
 def test_generations_are_those_in_the_reports() -> None:
