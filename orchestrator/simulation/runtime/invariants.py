@@ -279,6 +279,8 @@ class RunInvariants:
         self.decisions: dict[int, Decision] = {}
         """Slot -> its decision."""
         self.decided_at: dict[int, float] = {}
+        self.returned_at = 0.0
+        """When the run has last gone back to an earlier commit."""
         """Slot -> when the first participant knew its decision."""
         self.steps: dict[int, CommitRecord] = {}
         """Step -> its record in the newest timeline."""
@@ -389,6 +391,8 @@ class RunInvariants:
             return
         self.decisions[slot] = decision
         self.decided_at[slot] = self._now()
+        if (before := self.decisions.get(slot - 1)) is not None and before.rollbacks != decision.rollbacks:
+            self.returned_at = self._now()
         if self._rounds is not None and decision.record is not None and not decision.finished:
             self._rounds.decided(decision.record, decision.rollbacks, decision.changes)
         if decision.record is not None and _has_flowed(decision.record) and not decision.finished:
@@ -617,7 +621,8 @@ class LivenessChecks:
             return
         if home.peer not in self._voted_at or participant.context.process.leaving:
             return
-        quiet = now - max(home.since, self.disturbed_at, self._voted_at[home.peer])  # a move costs the vote for a while
+        # A move costs the vote for a while. Nobody is admitted in the pause before a rollback, or with a state of it.
+        quiet = now - max(home.since, self.disturbed_at, self._voted_at[home.peer], self._invariants.returned_at)
         decided_at = self._invariants.decided_at.get(max(self._invariants.decisions, default=-1), 0.0)
         decided_since = decided_at > now - quiet + MAX_WITHOUT_VOTE_S / 2
         if quiet >= MAX_WITHOUT_VOTE_S and decided_since and not participant.finished:
