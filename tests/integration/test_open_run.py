@@ -57,6 +57,14 @@ def test_a_founder_that_has_missed_decisions_may_get_their_roster_from_a_strange
     assert seeds.one(97_106, has_links=False).keys() & sybil.LEAVING
 
 
+def test_a_restarted_founder_that_gets_only_a_validation_says_that_it_sits_the_round_out():
+    assert {"stall", "restart-all"} <= seeds.one(108_219).keys()
+
+
+def test_a_member_that_wakes_while_the_run_waits_for_holders_returns_after_the_rollback():
+    assert {"sleep", "the run returned to a commit"} <= seeds.one(108_208).keys()
+
+
 def test_a_majority_of_contributors_gets_no_vote_no_reserved_stage_and_no_conviction(tmp_path):
     with small_world(tmp_path, steps=14) as world:
         homes = joined(world, 4)

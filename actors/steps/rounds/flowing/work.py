@@ -175,9 +175,15 @@ class FlowWork(RoundWork):
         for index, done in current.validated.items():  # a leader misses these during a vote, and a new one has none
             if context.plan.routes.get((Purpose.VALIDATE, index)) == done.route:
                 context.send(context.leader.peer_id, done)
-        if context.is_among(flow.wants_log) or (current.is_void and current.awaited):
+        if context.is_among(flow.wants_log) or (current.is_void and self._is_routed):
             for place, passes in current.log.items() or [(0, _Passes())]:
                 context.send(context.leader.peer_id, self._message(current, place, passes))
+
+    @property
+    def _is_routed(self) -> bool:
+        """Whether the plan counts on this replica, also if only for a validation."""
+        me = self._context.me
+        return any(route.replicas[me.stage] == me.peer_id for route in self._context.plan.routes.values())
 
     def _open(self, opening: PlanNumber) -> None:
         earlier = self._round
