@@ -97,8 +97,17 @@ class OpenAudit:
         """Whether most contributors cannot answer, or the network has changed a moment ago."""
         world = self._world
         members = [home for home in world.contributors if home.peer in world.decision.view.peers]
-        silent = sum(not home.up or world.network.blocked(home.peer, leader.peer) for home in members)
+        silent = sum(not home.up or self._is_cut(home, leader) for home in members)
         return 2 * silent > len(members) or world.now < world.liveness.disturbed_at + RELINKING_S
+
+    def _is_cut(self, home: Home, leader: Home) -> bool:
+        """Whether a partition separates them, or even urgent messages queue for longer than a heartbeat."""
+        world = self._world
+        sites = (world.network.sites.get(end.peer) for end in (home, leader))
+        free_at = max((link.overtake(0.0) for site in sites if site for link in (site.up, site.down)), default=0.0)
+        assert leader.participant is not None
+        is_full = free_at > world.now + leader.participant.context.setup.heartbeat_s
+        return is_full or world.network.blocked(home.peer, leader.peer)
 
     def _absent_founders(self) -> list[Home]:
         """Return those that are off, have restarted since the last commit, or are no members."""
