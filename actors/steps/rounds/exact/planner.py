@@ -292,7 +292,7 @@ class Planner(RoundPlanner):
         stages = self._averaging_workers() if left.are_repeats else self._active
         choice = choose(
             stages,
-            self._origins(workers),
+            self._choose_origins(workers),
             {peer: context.speeds.of(peer) for peer in workers},
             member_reports.unreachable,
             self.lateness,
@@ -320,7 +320,7 @@ class Planner(RoundPlanner):
             chosen = {key: PlannedRoute(place, *choice.choose(key[1], self._holders(key))) for key in new}
         return {key: kept[key] if key in kept else chosen[key] for key in keys}
 
-    def _origins(self, workers: list[str]) -> list[str]:
+    def _choose_origins(self, workers: list[str]) -> list[str]:
         """An origin reports the loss, and the run's last validation should not rest on a stranger's word."""
         reports = self._member_reports
         origins = reports.origins()
