@@ -112,7 +112,7 @@ class DataConfig:
     """The held-out samples of shards at a URL, set by the launcher. With them, nobody else downloads the shards' table
     of repeated documents."""
     urls_only: bool = False
-    """Refuse a source on this machine that `tessera set` adds to the mix. `tessera join` sets it."""
+    """Refuse a source on this machine that `tessera set` adds to the mix. `tessera join` sets it, except in a club."""
     id_type: Literal["auto", "uint8", "uint16", "uint32", "int32", "int64"] = "auto"
     """The type of the ids in a file of token ids that has neither a header nor an index. `auto`: `uint16`, as nanoGPT
     writes them, unless the file looks otherwise."""

@@ -27,7 +27,7 @@ def main(command: Sequence[str]) -> int:
     os.environ.setdefault("RAY_worker_register_timeout_seconds", str(WORKER_START_S))
     sys.stderr.write("Starting a private Ray cluster ...\n")
     with contextlib.closing(_start_cluster()) as cluster:
-        sys.stderr.write(f"Its dashboard is at the job server's address, and asks for the token {cluster.token}\n")
+        sys.stderr.write(f"Its dashboard is at the server address that Ray prints next. Its token: {cluster.token}\n")
         environment = os.environ | {"RAY_ADDRESS": cluster.address}
         environment.pop("RAY_API_SERVER_ADDRESS", None)  # it would send the job to another cluster
         return subprocess.run(command, env=environment, check=False).returncode
