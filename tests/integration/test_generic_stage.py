@@ -14,9 +14,10 @@ from benchmarks.families.equality import IDS, relative_error
 from benchmarks.preference.pairs import write_pairs
 from orchestrator.export.export import export_model
 from orchestrator.export.saved_model import open_saved_model
-from orchestrator.simulation.runtime.club import club_spec
+from orchestrator.simulation.runtime.club import ClubWorld, club_spec
+from orchestrator.simulation.runtime.real_engine import real_engine
 from sharding.model.stage import whole_model
-from tests.integration.test_preference import DPO, Club
+from tests.integration.test_preference import DPO
 from tests.integration.tuning import LORA, in_one_process, losses, records, resolved, spec_of, trained, world_of
 from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.generic.conftest import in_own_folder  # noqa: F401 (a fixture)
@@ -76,7 +77,7 @@ def test_a_club_goes_on_from_its_sealed_checkpoint_after_a_power_cut():
     config, club = resolved(*FACTS, *kept), club_spec(2, 4)
     spec = replace(spec_of(config), run_id=club.run_id, mesh=club.mesh, checkpoint=replace(club.checkpoint, interval=2))
     spec = replace(spec, layout=replace(spec.layout, max_model_share=0.7))
-    with Club(0, [1, 1], spec, tokens=spec.tokens(), compute_s=1.0) as world:
+    with ClubWorld(0, [1, 1], spec, compute_s=1.0, engine=real_engine, tokens=spec.tokens) as world:
         world.until(world.checkpoints, 600)
         for home in world.up():
             world.crash(home, machine=True)

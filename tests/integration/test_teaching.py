@@ -19,10 +19,11 @@ from orchestrator.hosting.folder.version_results import host_standing
 from orchestrator.hosting.formats.versions import Version, is_worse
 from orchestrator.reference.training import train_whole_model
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.club import club_spec
+from orchestrator.simulation.runtime.club import ClubWorld, club_spec
+from orchestrator.simulation.runtime.real_engine import real_engine
 from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.model.stage import whole_model
-from tests.integration.test_preference import Club, kill_after_work
+from tests.integration.test_preference import kill_after_work
 from tests.integration.tuning import (
     LORA,
     in_one_process,
@@ -144,7 +145,7 @@ def test_a_club_stops_when_the_rows_are_learned_and_every_member_finds_the_same_
     config, club = replace(config, train=replace(config.train, learned_loss=goal)), club_spec(2, 4)
     spec = replace(spec_of(config), run_id=club.run_id, mesh=club.mesh, checkpoint=club.checkpoint)
     spec = replace(spec, layout=replace(spec.layout, max_model_share=0.6))
-    with Club(0, [1, 1], spec, tokens=spec.tokens(), compute_s=1.0) as world:
+    with ClubWorld(0, [1, 1], spec, compute_s=1.0, engine=real_engine, tokens=spec.tokens) as world:
         steps = records(world)
         found = set()
         for home in world.homes.values():
