@@ -66,8 +66,9 @@ TWO = ["layout.replicas=2"]
 def home_averaging() -> list[str]:
     """Return the `averaging` settings of the config that is shipped for homes."""
     settings = asdict(load(str(HOME_CONFIG)).averaging)
-    del settings["flowing"]  # it applies only to open runs, and stored results are named by their settings
-    return [f"averaging.{name}={value}" for name, value in settings.items()]
+    # Stored results are named by these, so a new setting must not appear here by itself.
+    names = ("interval", "bits", "outer_lr", "outer_momentum", "growth")
+    return [f"averaging.{name}={settings[name]}" for name in names]
 
 
 @dataclass(frozen=True)
