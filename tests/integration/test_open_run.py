@@ -65,6 +65,10 @@ def test_a_member_that_wakes_while_the_run_waits_for_holders_returns_after_the_r
     assert {"sleep", "the run returned to a commit"} <= seeds.one(108_208).keys()
 
 
+def test_a_run_that_has_lost_one_of_its_two_voters_for_good_goes_on_when_the_owner_removes_it():
+    assert "the owner has removed a voter" in seeds.one(108_396)
+
+
 def test_a_majority_of_contributors_gets_no_vote_no_reserved_stage_and_no_conviction(tmp_path):
     with small_world(tmp_path, steps=14) as world:
         homes = joined(world, 4)

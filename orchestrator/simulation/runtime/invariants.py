@@ -21,6 +21,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -281,6 +282,8 @@ class RunInvariants:
         self.decided_at: dict[int, float] = {}
         self.returned_at = 0.0
         """When the run has last gone back to an earlier commit."""
+        self.removed: frozenset[str] = frozenset()
+        """The voters whose removal the owner has signed. It holds until a decision takes them out of the view."""
         """Slot -> when the first participant knew its decision."""
         self.steps: dict[int, CommitRecord] = {}
         """Step -> its record in the newest timeline."""
@@ -403,18 +406,17 @@ class RunInvariants:
         if before is None:
             self._broken(f"{name} has a decision for slot {slot}, and there is none for the slot before")
             return
+        view = replace(before.view, removed=self.removed & before.view.peers)
         voters: set[tuple[str, int]] = set()
         for proposal, accepted_by in self._accepted.get(slot, ()):
             if proposal.digest == decision.digest:
-                voters = {
-                    (peer, generation) for peer, generation in accepted_by if before.view.is_voter(peer, generation)
-                }
+                voters = {(peer, generation) for peer, generation in accepted_by if view.is_voter(peer, generation)}
         me = participant.context.me
-        if is_saved and before.view.is_voter(me.peer_id, me.generation):
+        if is_saved and view.is_voter(me.peer_id, me.generation):
             voters.add((me.peer_id, me.generation))  # a leader that votes last saves the decision in place of its vote
-        own = before.view.number == 0 or before.view.quorum == 1  # then the leader's own vote is in no message
-        if len(voters) < before.view.quorum - own:
-            self._broken(f"{name} takes decision {slot} with {len(voters)} votes of {before.view.quorum}")
+        own = view.number == 0 or view.quorum == 1  # then the leader's own vote is in no message
+        if len(voters) < view.quorum - own:
+            self._broken(f"{name} takes decision {slot} with {len(voters)} votes of {view.quorum}")
         self._accepted = {other: found for other, found in self._accepted.items() if other >= slot}
 
     def _check_dropped(self, record: CommitRecord, changes: tuple[Change, ...]) -> None:

@@ -85,6 +85,7 @@ def reboot(world: OpenWorld, home: Home, rng: random.Random) -> None:
 def switch_off(world: OpenWorld, home: Home, rng: random.Random) -> None:
     """Its machine is off for good."""
     begin(world, WorldFault(world.now, "kill-machine", (home.name,), 0.0))
+    world.write_off(home)
 
 
 OF_HOMES: dict[str, Mishap] = {

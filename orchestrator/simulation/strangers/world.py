@@ -15,6 +15,7 @@ from actors.interface.token_source import TokenSourceOpener
 from actors.steps.averaging.messages import AllReducePhase, CodecSums, GradientSlice, PartSize, SumsRefused
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.messages import Accepted
 from actors.steps.core import effects
 from actors.steps.core.steering_rules import owners_changes
@@ -30,6 +31,7 @@ from orchestrator.simulation.trace import Trace
 from sharding.plan.steering import Change
 
 ORDER_AGAIN_S = 2.0
+OWNER_LOOKS_S = 120.0
 
 
 def _is_passed_on(effect: effects.Effect) -> bool:
@@ -65,6 +67,7 @@ class OpenWorld(RuntimeWorld):
         """The link of each site that certificates name."""
         self.at_passing: Callable[[Home], None] | None = None
         """Called once, with the next holder that passes a sum on inside its site."""
+        self._written_off: set[str] = set()
         self._site_names = sites or {}
         self._groups: dict[str, str] = {}
         self.learns = learns
@@ -182,8 +185,10 @@ class OpenWorld(RuntimeWorld):
     def steer(self, values: Mapping[str, Any]) -> None:
         """Order a change, and repeat the order until it is decided or the run has ended."""
         order = ChangeOrder(owners_changes(self.decision), json.dumps(values))
-        signature = StubCrypto(self._secrets, "").sign(order.text(self.spec.run_id, self.spec.config_hash))
-        self._order(replace(order, signature=signature))
+        self._order(replace(order, signature=self._signed(order.text(self.spec.run_id, self.spec.config_hash))))
+
+    def _signed(self, text: bytes) -> bytes:
+        return StubCrypto(self._secrets, "").sign(text)
 
     def _order(self, order: ChangeOrder) -> None:
         if self.closed or self.decision.finished or owners_changes(self.decision) > order.number:
@@ -192,3 +197,24 @@ class OpenWorld(RuntimeWorld):
         if home.up and home.runtime is not None:
             home.inside(home.runtime.change_settings, order)
         self.kernel.after(ORDER_AGAIN_S, self._order, order)
+
+    def write_off(self, home: Home) -> None:
+        """Tell the owner that a machine is gone for good. She removes its vote if all others make no quorum."""
+        if not self._written_off:
+            self.kernel.after(OWNER_LOOKS_S, self._remove_voters)
+        self._written_off.add(home.peer)
+
+    def _remove_voters(self) -> None:
+        if self.closed or self.decision.finished:
+            return
+        view = self.decision.view
+        gone = {voter.peer_id: voter.generation for voter in view.voting if voter.peer_id in self._written_off}
+        if view.voters - len(gone) < view.quorum:
+            self.reached["the owner has removed a voter"] += 1
+            self.invariants.removed |= frozenset(gone)
+            signature = self._signed(removal_text(self.spec.run_id, view.number, gone))
+            removal = RemoveVoters(view.number, gone, signature.hex())
+            for home in self.founders:
+                if home.up and home.runtime is not None:
+                    home.inside(home.runtime.remove_voters, removal)
+        self.kernel.after(OWNER_LOOKS_S, self._remove_voters)
