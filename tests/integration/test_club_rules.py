@@ -359,10 +359,18 @@ def test_an_approval_from_before_the_host_admitted_alone_gives_no_second_stage()
 
 
 def test_a_founder_who_is_removed_before_the_first_decision_does_not_stall_the_club():
-    with LifeWorld(1_261_043) as world:
-        player = CarelessPlayer(world, careless_life(1_261_043))
-        play(player)
-        assert has_said(player, world.machines["Bo"], "Cy has gone before the run could begin")
+    with club(Plan.ADMIT) as player:
+        olga, ada, bo, cy = player.members
+        serving = olga.notice.number
+        player.world.type(olga, player._hosts(version=2, continues=True))
+        player.until(lambda: olga.notice.number > serving and olga.notice.founders, "the founders are named", 0.01)
+        off(player, cy)
+        assert cy.peer in {founder.peer_id for founder in olga.notice.founders}
+        approve(player, propose(ada, lambda one: one.without("Cy")), bo)
+        player.until(lambda: olga.state.charter.has_removed(cy.peer, "Cy"), "the host knows that Cy is removed")
+        on(player, cy)  # her command goes on calling, so she is not silent
+        player.until(lambda: has_said(player, olga, "Cy has gone before the run could begin"), "the host gives up")
+        player.until(lambda: all(one.notice.answering == 2 for one in (olga, ada, bo)), "version 2 answers")
 
 
 def test_a_run_whose_host_admits_alone_keeps_to_a_seat_that_was_never_taken():

@@ -47,7 +47,7 @@ class Plain(asyncio.Transport):
         self.ended = False
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self
+        return self if name == "ssl_object" else default
 
     def selected_alpn_protocol(self) -> None:
         return None
