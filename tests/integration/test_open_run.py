@@ -13,6 +13,7 @@ from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import PassLog
 from actors.steps.rounds.flowing.ledger import RoundLedger
 from actors.steps.rounds.flowing.phases import FlowWorkPhase
+from actors.steps.rounds.flowing.trace import trace_of
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.strangers import forgeries, seeds, sybil
 from orchestrator.simulation.strangers.audit import OpenAudit
@@ -218,6 +219,18 @@ def test_a_contributor_cannot_claim_a_microbatch_that_has_never_reached_the_foun
         assert not ledger.false_claimants(2)
         ledger.add_log(founder.peer, first)
         assert ledger.false_claimants(2) == [stranger.peer]
+
+
+def test_a_route_through_a_member_that_has_left_convicts_nobody_and_gives_no_trace(tmp_path):
+    with small_world(tmp_path, interval=3, flowing=True) as world:
+        (stranger,) = joined(world, 1)
+        context = world.named("s1r0").participant.context
+        ledger = RoundLedger(context)
+        ledger.routes = {0: (stranger.peer, "departed")}
+        log = PassLog(0, (0, 0, 0), (1, 0), 0, (0,), (0,), (), 2, 0, is_cold=False, is_closed=True)
+        ledger.add_log(stranger.peer, log)
+        assert not ledger.false_claimants(1)
+        assert trace_of(ledger, context.setup, 1, {stranger.peer: (0,)}, ()) is None
 
 
 def test_a_contributor_with_a_thin_uplink_is_left_out_and_works_again_when_it_has_recovered(tmp_path):

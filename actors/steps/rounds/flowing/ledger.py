@@ -50,7 +50,7 @@ class RoundLedger:
         self.routes: dict[int, Route] = {}
         """The route of each training microbatch, if this voter has seen its plan."""
         self.logs: dict[str, MemberLog] = {}
-        """Those of all members that were given work."""
+        """Those of all members that were given work. A route can name others, who had left before its plan arrived."""
         self.losses: dict[int, float] = {}
         """The losses of training microbatches, from the founders of the last stage."""
         self.out: set[str] = set()
@@ -126,7 +126,7 @@ class RoundLedger:
         if member.stage == self._context.last_stage:
             return True
         after = route[member.stage + 1]
-        is_believed = after not in self._context.decision.contributors and after not in self.out
+        is_believed = after in self.logs and after not in self._context.decision.contributors and after not in self.out
         return not (is_believed and self.logs[after].is_complete) or index in self.logs[after].counted
 
     def work_of(self, peer: str) -> tuple[int, ...]:

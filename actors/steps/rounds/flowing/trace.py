@@ -46,7 +46,7 @@ def trace_of(
 
 def _logs_on_route(ledger: RoundLedger, index: int, stages: int) -> Sequence[MemberLog | None]:
     if index in ledger.routes:
-        return [ledger.logs[peer] for peer in ledger.routes[index]]
+        return [ledger.logs.get(peer) for peer in ledger.routes[index]]
     by_stage = {log.member.stage: log for log in ledger.logs.values() if index in log.forwards}
     return [by_stage.get(stage) for stage in range(stages)]
 
