@@ -26,8 +26,10 @@ import tempfile
 import threading
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 
@@ -277,7 +279,7 @@ def main() -> None:
     terminated = threading.Event()
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        parts = contextlib.nullcontext() if options["dashboard"] else only_what_actors_need()
+        parts = _agent_on_a_free_port() if options["dashboard"] else only_what_actors_need()
         workers = workers_forked(options["temp"]) if servers else contextlib.nullcontext()
         with private_api_server(Path(options["temp"], "home")), parts, workers:
             ray.init(
@@ -297,6 +299,8 @@ def main() -> None:
         sys.stdout.flush()
         return
     address = ray.get_runtime_context().gcs_address
+    if options["dashboard"]:  # without this file of `ray start`, a job gets any cluster that runs on this machine
+        Path(options["temp"], "r", "ray_current_cluster").write_text(address)
     sys.stdout.write(f"RAY {address}\n")
     sys.stdout.flush()
     node = _disconnect()
@@ -315,6 +319,13 @@ def main() -> None:
     kill_processes(started)
     if servers is not None:
         stop_servers(servers)
+
+
+def _agent_on_a_free_port() -> contextlib.AbstractContextManager[object]:
+    """`ray.init` gives the agent that starts jobs a fixed port, which another Ray on this machine may have."""
+    from ray._private import parameter
+
+    return mock.patch.object(parameter, "RayParams", partial(parameter.RayParams, dashboard_agent_listen_port=0))
 
 
 def ray_processes(temp: str) -> list[psutil.Process]:
