@@ -2,16 +2,19 @@
 
 import math
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 
 from actors.steps.averaging import clipping
+from actors.steps.averaging.messages import PartSize
 from actors.steps.checks import verdict
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import PassLog
 from actors.steps.rounds.flowing.ledger import RoundLedger
+from actors.steps.rounds.flowing.part_rules import FlowPartRules
 from actors.steps.rounds.flowing.phases import FlowWorkPhase
 from actors.steps.rounds.flowing.trace import trace_of
 from orchestrator.simulation.network import Quality
@@ -204,6 +207,37 @@ def test_contributors_cannot_forge_the_last_validation_loss(tmp_path):
         forge()
         finish(world)
         assert forged and world.invariants.steps[12].validation_loss < 10
+
+
+def test_a_contributor_that_reports_an_absurdly_low_speed_stops_nothing(tmp_path):
+    with small_world(tmp_path, interval=3, flowing=True, steps=18) as world:
+        liar, _ = joined(world, 2)
+
+        def lie(effect):
+            if isinstance(effect, effects.Send) and hasattr(effect.message, "tokens_per_s"):
+                lies.append(effect.message)
+                return replace(effect, message=replace(effect.message, tokens_per_s=5e-324))
+            return effect
+
+        lies = []
+        liar.changes = lie
+        finish(world)
+        assert lies
+
+
+def test_a_slice_from_outside_the_average_is_ignored(tmp_path):
+    with small_world(tmp_path, interval=3, flowing=True, steps=12) as world:
+        joined(world, 2)
+        takes = FlowPartRules.takes
+
+        def with_outsider(rules, peer, message, array):
+            taken.append(takes(rules, "outsider", replace(message, part=PartSize(1, 1.0)), array))
+            return takes(rules, peer, message, array)
+
+        taken = []
+        with patch.object(FlowPartRules, "takes", with_outsider):
+            finish(world)
+        assert taken and not any(taken)
 
 
 def test_a_contributor_cannot_claim_a_microbatch_that_has_never_reached_the_founder_after_it(tmp_path):

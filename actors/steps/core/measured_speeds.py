@@ -9,6 +9,9 @@ from actors.steps.consensus.planned_route import SlowLink
 AVOIDED_STEPS = 10
 """Routes try a slow link again after this many steps."""
 
+SLOWEST_SPEED = 1e-3
+"""Tokens/s. A peer can report any number, and plans divide by it."""
+
 # Bytes/s. Above 200 Mbit/s, a measured rate tells more of the processor's load than of the link.
 SLOWEST_UPLINK = 1e3
 FASTEST_UPLINK = 25e6
@@ -37,7 +40,7 @@ class MeasuredSpeeds:
 
     def learn(self, speeds: dict[str, float]) -> None:
         """Take newer measurements: peer id -> tokens/s, 0 if there is none."""
-        self._speeds.update({peer: speed for peer, speed in speeds.items() if speed > 0})
+        self._speeds.update({peer: max(speed, SLOWEST_SPEED) for peer, speed in speeds.items() if speed > 0})
 
     def learn_uplinks(self, rates: Mapping[str, float], idle: Container[str] = ()) -> None:
         """Take newer rates: peer id -> bytes/s, 0 if nothing has waited for its uplink.

@@ -10,7 +10,7 @@ from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from actors.steps.planning.stage_attempts import StageAttempts
-from actors.steps.routing.connected_workers import disconnected, find_route, stranded
+from actors.steps.routing.connected_workers import disconnected, find_route, most_stranded
 
 MAX_RESETS = 4
 """After more resets in a slot, workers must reach all workers of neighbouring stages. A higher value repeats more work
@@ -200,7 +200,7 @@ class MemberReports:
         stages = self.by_stage(workers)
         self.disconnected = disconnected(stages, self.unreachable, corpus, strict=strict, founders=founders)
         # A contributor that reaches only idle holders would keep those of its own stage idle, too.
-        while founders and (strangers := self._stranded().difference(founders)):
+        while founders and (strangers := self._most_stranded(founders)):
             self.disconnected |= strangers
         for peer in sorted(self.disconnected):
             self.counted.forget(peer)
@@ -208,9 +208,9 @@ class MemberReports:
             self.take(peer, self.reports[peer])
         return self.disconnected - before
 
-    def _stranded(self) -> set[str]:
+    def _most_stranded(self, founders: Collection[str]) -> set[str]:
         stages = self.by_stage(self.active_workers())
-        return stranded(stages, self.unreachable) if all(stages) else set()
+        return most_stranded(stages, self.unreachable, founders) if all(stages) else set()
 
     @property
     def has_route(self) -> bool:

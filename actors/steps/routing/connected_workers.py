@@ -93,9 +93,21 @@ def disconnected(
     return found
 
 
-def stranded(stages: Sequence[Collection[str]], unreachable: Unreachable) -> set[str]:
-    """Return the workers that reach nobody in a neighbouring stage, if no route is left."""
-    return set() if find_route(stages, unreachable) else _cut_off(stages, unreachable)
+def most_stranded(stages: Sequence[Collection[str]], unreachable: Unreachable, founders: Collection[str]) -> set[str]:
+    """If no route is left, return contributors that reach nobody in a neighbouring stage.
+
+    The only worker of a stage can strand all its neighbours, so only those with the most broken links are returned.
+    """
+    if find_route(stages, unreachable):
+        return set()
+    stranded = _cut_off(stages, unreachable).difference(founders)
+    broken_links = {
+        worker: sum(not connected(worker, other, unreachable) for beside in _beside(stages, number) for other in beside)
+        for number, stage in enumerate(stages)
+        for worker in stranded.intersection(stage)
+    }
+    most = max(broken_links.values(), default=0)
+    return {worker for worker, count in broken_links.items() if count == most}
 
 
 def _rank(pairs: Collection[tuple[str, str]], corpus: Collection[str]) -> Callable[[str], tuple[bool, int, int, str]]:

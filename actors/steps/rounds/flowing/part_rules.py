@@ -208,7 +208,10 @@ class FlowPartRules(PartRules):
         """A listener sends only sums."""
         watch = self._watch
         assert watch is not None
-        if not watch.parts.counts.get(peer) and message.phase is not AllReducePhase.GATHER:
+        if peer not in watch.parts.counts:
+            self._context.ignore("a slice of a member that is not in this average")
+            return False
+        if not watch.parts.counts[peer] and message.phase is not AllReducePhase.GATHER:
             self._context.ignore("a slice that only measures an uplink")
             return False
         is_term = message.phase is AllReducePhase.SCATTER

@@ -77,6 +77,11 @@ class FlowWorkPhase(BaseWorkPhase):
         _check_soon(self._slot)
         return self.name if self._awaits_link() else super().consider()
 
+    def consider_soon(self) -> LeaderPhase:
+        """A deadline can come in the same tick as the review, and must not plan with a member that is lost."""
+        self._is_reviewed = False
+        return super().consider_soon()
+
     def _awaits_link(self) -> bool:
         """Pause while the leader's link is in doubt, and then until the contributors have found their way back."""
         context = self._context

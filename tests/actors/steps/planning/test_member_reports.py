@@ -142,6 +142,19 @@ def test_a_contributor_that_reaches_only_a_holder_of_the_next_stage_cannot_stop_
     assert reports.has_route
 
 
+def test_the_only_contributor_of_a_stage_cannot_have_its_neighbours_left_out() -> None:
+    members = voters(a=0, b=0, holder0=0, stranger=1, holder1=1, card2=2)
+    peers = [member.peer_id for member in members]
+    tickets = {f"door/{peer}": peer for peer in ("a", "b", "stranger")}
+    decision = decision_of(members, reserved=(2,), spares=("holder0", "holder1"), tickets=tickets)
+    layout = LayoutConfig(stages=3, reserved_stages=[-1], holders=1)
+    context = context_of(decision, "card2", peers, stages=3, layout=layout)
+    lie = report_of(unreachable=("a", "b"))
+    reports = survey_of(context, **dict.fromkeys(peers, report_of()) | {"stranger": lie})
+    assert reports.exclude_unreachable() == {"stranger"}
+    assert reports.has_route
+
+
 def test_generations_are_those_in_the_reports() -> None:
     assert member_reports(b=report_of(generation=4)).generations() == {"a": 1, "b": 4, "c": 1, "d": 1}
 
