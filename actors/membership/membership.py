@@ -3,7 +3,7 @@
     Join -> in the view of the others -> Leave -> `left` after `leave_s`
 
 Papers: SWIM (Das 2002), Lifeguard (arXiv 1707.00788). Push-pull and the scaling of its rate are those of memberlist;
-docs/internals/membership.md describes the differences. The core owns no socket, clock or source of randomness.
+`state/suspicion.py` describes the differences. The core owns no socket, clock or source of randomness.
 """
 
 from __future__ import annotations

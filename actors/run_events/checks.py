@@ -13,7 +13,7 @@ class MemberConvicted(RunEvent):
     name: str
     peer_id: str
     grounds: str
-    template = "{name} is removed for good, and all work of step {step} is done again: {grounds}"
+    template = "{name} is removed for good, and its work in step {step} does not count: {grounds}"
 
 
 @event("pardoned", Severity.INFO)

@@ -1,6 +1,6 @@
 """Whether twins disagree with an answer, and whether evidence convicts. Pure functions: voters and `verify` use them.
 
-docs/internals/checking_work.md says what honest machines differ by. Old decisions are verified by these limits, so
+benchmarks/studies/protocols.md says what honest machines differ by. Old decisions are verified by these limits, so
 they may only become lower.
 
 Codecs amplify rounding. So a twin that disagrees computes again with 3 % noise, and widens the tolerance by twice its

@@ -12,6 +12,7 @@ from actors.steps.core import effects, events
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived, PassLog
+from actors.steps.rounds.flowing.phases import FlowWorkPhase
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps import flow_seeds
 from orchestrator.simulation.steps.flow_seeds import FlowWorld
@@ -277,6 +278,25 @@ def test_a_large_stage_averages_on_a_grid_without_a_silent_home(monkeypatch):
     world = Homes(contributors=9, max_links=12, few=0)
     world.change = lambda send: None if isinstance(send.message, GradientSlice) else send
     assert workers(world.next_round()) == workers(world.clean) - {"c0"}
+
+
+@pytest.mark.slow
+def test_a_deadline_in_the_tick_of_a_review_plans_nothing_with_a_lost_member(monkeypatch):
+    world = Homes(contributors=9, max_links=8)
+    timeout = FlowWorkPhase.timeout
+    may_plan = []
+
+    def after_a_deadline(phase, timer, text):
+        if timer == "changes" and not phase._planner.planned and phase._planner.memory.led.released:
+            may_plan.append(phase._may_plan)
+            timeout(phase, "deadline", "")
+        return timeout(phase, timer, text)
+
+    monkeypatch.setattr(FlowWorkPhase, "timeout", after_a_deadline)
+    world.run(1.0)
+    world.begin(WorldFault(world.now, "kill", ("c0",), 600.0))
+    assert "c0" not in workers(world.next_round())
+    assert may_plan and not any(may_plan)
 
 
 @pytest.mark.parametrize("changes", [{"newest_level": 12}, {"consensus": ConsensusConfig(liars=1)}])
