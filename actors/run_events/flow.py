@@ -43,6 +43,14 @@ class RoundReopened(RunEvent):
     template = "the round from step {step} begins again, because the last stage has none of its work"
 
 
+@event("validation-skipped", Severity.WARNING)
+class ValidationSkipped(RunEvent):
+    """A round goes on without its validation."""
+
+    step: int
+    template = "the validation at commit {step} is skipped, because its microbatches keep getting lost"
+
+
 @event("codec", Severity.WARNING)
 class CodecNotLearned(RunEvent):
     """The two sides of a boundary have different sums, and neither could take over those of the other."""

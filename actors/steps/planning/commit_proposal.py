@@ -25,6 +25,10 @@ from actors.steps.planning.record_bounds import MAX_COUNT, MAX_TEXT
 from actors.steps.schema.bitmap import from_bitmap, to_bitmap
 from actors.steps.schema.packed_work import PackedWork
 
+KEPT_SENDERS = 8
+MAX_NAME_BYTES = 64
+"""With these, a profile fits into `room.PROFILE`."""
+
 
 def clip_factor(norm: float, clip: float) -> float:
     """Return the factor that reduces the gradient's norm to at most `clip` (0: no clipping)."""
@@ -280,7 +284,14 @@ def _site_witnesses(context: StepContext) -> set[str]:
 def _highest_loads(profiles: Mapping[str, StepProfile], first: Collection[str] = ()) -> dict[str, StepProfile]:
     measured = {name: profile for name, profile in profiles.items() if profile.seconds > 0}
     names = nlargest(MAX_PROFILES, measured, key=lambda name: (name in first, measured[name].load))
-    return {name: measured[name] for name in names}
+    return {name: _with_few_senders(measured[name]) for name in names}
+
+
+def _with_few_senders(profile: StepProfile) -> StepProfile:
+    """A report may name more senders than a record has room for."""
+    arriving = {name: seconds for name, seconds in profile.arriving.items() if len(name.encode()) <= MAX_NAME_BYTES}
+    kept = set(nlargest(KEPT_SENDERS, arriving, key=arriving.__getitem__))
+    return replace(profile, arriving={name: seconds for name, seconds in arriving.items() if name in kept})
 
 
 def _mean(values: Sequence[float]) -> float | None:

@@ -103,7 +103,8 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     stays = context.peers.reachable.difference(leaving)
     here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
     # One that has once moved to another stage is no stand-in, and may not get in before the rollback.
-    awaits_stand_in = any(len(assigned[peer]) > 1 and assigned[peer][-1] in lost for peer in coming)
+    moved = (peer for peer in coming if len(assigned[peer]) > 1 and has_store(context, peer))
+    awaits_stand_in = any(assigned[peer][-1] in lost for peer in moved)
     if awaits_stand_in or sum(map(len, here)) + len(coming) < setup.stages:
         return None
     sizes = Counter(assigned[peer][-1] for peer in coming if has_store(context, peer))

@@ -127,7 +127,9 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     return move if sure and move.after >= GREAT_GAIN * move.before else None
 
 
-def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = False) -> Move | None:
+def founder_move(
+    context: StepContext, ready: Collection[str], *, spent: bool = False, left_out: Collection[str] = ()
+) -> Move | None:
     """Return the move of a founder's GPU that is due in a run with holders, if any.
 
     Founders on their way count for their new stage, so several can move between the same two rounds. Contributors count
@@ -137,12 +139,13 @@ def founder_move(context: StepContext, ready: Collection[str], *, spent: bool = 
         context: shared state.
         ready: the members that have the step's parameters and may work, with the holders.
         spent: whether the round has begun. A move then loses work, which pays only if CPUs would compute a stage.
+        left_out: the members that the leader has excluded from the round.
     """
     setup = context.setup
     if not (setup.rebalance and setup.layout.has_holders) or context.view.number == 0:
         return None
     stages = range(setup.stages)
-    deserted = [stage for stage in stages if _is_deserted(context, stage)]
+    deserted = [stage for stage in stages if _is_deserted(context, stage, left_out)]
     if spent and not deserted:
         return None
     able = set(ready)
@@ -246,9 +249,15 @@ class _Placement:
         return False
 
 
-def _is_deserted(context: StepContext, stage: int) -> bool:
-    """Whether a stage has no members but holders. One that is only out of reach may be back in a moment."""
-    return all(context.is_holder(member.peer_id) for member in context.view.replicas(stage))
+def _is_deserted(context: StepContext, stage: int, left_out: Collection[str]) -> bool:
+    """Whether a stage has no members but holders. One that is only out of reach may be back in a moment.
+
+    Holders cannot finish the round of a large stage, so a member that is left out of it would be awaited for ever.
+    """
+    cards = {member.peer_id for member in context.view.replicas(stage) if not context.is_holder(member.peer_id)}
+    if stage in context.setup.large_stages:
+        cards.difference_update(left_out)
+    return not cards
 
 
 def _working(context: StepContext, ready: Collection[str]) -> dict[str, int]:

@@ -259,7 +259,8 @@ class _Draft:
     def move(self, *, spent: bool = False, without_work: Collection[str] = ()) -> None:
         """Move a replica to a stage that needs it more, if that is worth it. See `next_view`."""
         ready = [peer for peer in self._member_reports.workers() if peer not in without_work]
-        move = founder_move(self._context, ready, spent=spent)
+        left_out = self._member_reports.excluded | self._member_reports.disconnected
+        move = founder_move(self._context, ready, spent=spent, left_out=left_out)
         if move is None and not spent:
             move = due_move(self._context, self._member_reports.active_workers(), without_work)
         if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed

@@ -107,6 +107,9 @@ class LedRound:
     spoilt: list[tuple[int, Route]] = field(default_factory=list)
     """The newest microbatches on whose routes a member has refused values that are not finite."""
     validated: dict[int, float] = field(default_factory=dict)
+    validation_tries: Counter[int] = field(default_factory=Counter)
+    """Validation microbatch -> how often it was released."""
+    skips_validation: bool = False
     losses: list[float] = field(default_factory=list)
     """The losses of the steps that are over."""
     ended_steps: int = 0
@@ -221,6 +224,8 @@ class FlowMemory(Part):
         ):
             self.open(log.opening)
         if log.opening == self.ledger.opening:
+            if self.led.is_settled and peer not in self.ledger.logs:  # nobody would check its claims any more
+                self.ledger.out.add(peer)
             self.ledger.add_log(peer, log)
         else:
             context.ignore("a log of another round")

@@ -276,7 +276,10 @@ class FlowAveragePhase(BaseAveragePhase):
             return self.name
         self._slot.exclude_unreachable()
         lost = self._averaging.members.difference(reports.workers())
-        return self._break_off(f"{self._context.names(lost)} cannot take part") if lost else self.name
+        if not lost:
+            return self.name
+        self._slot.disruptions.count(sender)
+        return self._break_off(f"{self._context.names(lost)} cannot take part")
 
     def work_logged(self, sender: str, log: PassLog) -> LeaderPhase:
         """A member may have lost its part."""

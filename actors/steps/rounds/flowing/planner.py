@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from itertools import pairwise
 
-from actors.run_events.flow import MicrobatchesDropped
+from actors.run_events.flow import MicrobatchesDropped, ValidationSkipped
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.flow_orders import LINKS_LEVEL, FlowState
@@ -57,6 +57,10 @@ many steps after a drop, only `LEAD` of the next step is released ahead, or what
 HOLDER_TIMEOUTS = 3
 """A round ends when holders have computed a small stage for this many minimum timeouts. They could need days for the
 rest of it, and only between rounds can one of the lab's cards take their place."""
+USUAL_TRIES = 2
+MOST_TRIES = 8
+"""Inner steps wait for a validation, which a contributor can withhold. So a microbatch of it goes to one replica after
+the other once it has failed on its usual route, and the round does without the validation in the end."""
 HEADROOM = 1.25
 LEAST_USE = 0.15
 """The lab's cards fill a stage up to `HEADROOM` times the slowest one, but use this share of their speed at least."""
@@ -231,7 +235,17 @@ class FlowPlanner(RoundPlanner):
         led = self.memory.led
         if not self._can_work or led.drained_at is not None or led.released > self._context.setup.num_microbatches:
             return []
+        if led.skips_validation:
+            return []
         return [index for index in range(self._validation_count) if index not in self._validated]
+
+    def _skip_failed_validation(self) -> None:
+        led = self.memory.led
+        failed = (index for index in self._unvalidated() if (Purpose.VALIDATE, index) not in led.flights)
+        if any(led.validation_tries[index] >= MOST_TRIES for index in failed):
+            led.skips_validation = True
+            led.flights = {key: flight for key, flight in led.flights.items() if key[0] is Purpose.TRAIN}
+            self._context.notify(ValidationSkipped(self._context.step))
 
     @property
     def validated(self) -> list[float]:
@@ -451,6 +465,7 @@ class FlowPlanner(RoundPlanner):
             memory.review_uplinks()
             self.review()
         led = memory.led
+        self._skip_failed_validation()
         self._end_steps()
         self._release(place, self._due())
         led.last_plan = place
@@ -499,7 +514,14 @@ class FlowPlanner(RoundPlanner):
         for purpose, index in keys:
             if is_only_plan and (purpose, index) == (Purpose.TRAIN, self._end // 2):
                 overlooked = self._overlooked()
-            wanted = tuple(peers.pop() if peers else "" for peers in overlooked)
+            tries = 0
+            if purpose is Purpose.VALIDATE:
+                tries = led.validation_tries[index]
+                led.validation_tries[index] += 1
+            if tries >= USUAL_TRIES:
+                wanted = tuple(replicas[(index + tries) % len(replicas)] for replicas in self._active)
+            else:
+                wanted = tuple(peers.pop() if peers else "" for peers in overlooked)
             route = PlannedRoute(place, *choice.choose(index, wanted))
             slowest_s = max(extra_s[peer] for peer in route.replicas)
             led.flights[purpose, index] = Flight(route, context.now, extra_s=slowest_s + update_s)

@@ -235,6 +235,13 @@ def test_a_record_has_the_profiles_that_were_measured_and_of_many_the_busiest(mo
     assert set(commit_record(context(), given, 5.0, [1.0], [], ["A"], 0.0).profiles) == {"B", "C"}
 
 
+def test_a_record_keeps_only_the_senders_of_a_profile_that_it_has_room_for() -> None:
+    arriving = {f"sender-{number}": float(number) for number in range(63)} | {"\N{GRINNING FACE}" * 128: 99.0}
+    given = {"a": prepared_of((), profile=StepProfile(seconds=100.0, arriving=arriving))}
+    (profile,) = commit_record(context(), given, 5.0, [1.0], [], ["A"], 0.0).profiles.values()
+    assert list(profile.arriving) == [f"sender-{number}" for number in range(55, 63)]
+
+
 @pytest.mark.parametrize(
     ("claims", "expected"),
     [

@@ -14,8 +14,10 @@ from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.planning.member_reports import MemberReports
+from actors.steps.view_change.empty_stages import stand_in
 from actors.steps.view_change.lost_stage import LostStageWatch, StartFailure
 from actors.steps.view_change.rollback import NoRollback
+from sharding.config import LayoutConfig
 from tests.actors.steps.support.builders import (
     context_of,
     decision_of,
@@ -200,3 +202,13 @@ def test_a_run_that_has_returned_to_its_first_checkpoint_outlasts_a_failure_of_t
     b = report_of(held=-1, timeline=context.timeline, unusable_checkpoints={"2/4": UnusableCheckpoint("no", damaged)})
     failure = LostStageWatch(context).unusable_checkpoint([1], survey_of(context, b=b))
     assert (failure is not None) == damaged
+
+
+@pytest.mark.parametrize(("has_store", "expected"), [(True, None), (False, ("a", 0))])
+def test_a_member_on_its_way_to_a_lost_stage_is_awaited_only_if_it_can_load_a_checkpoint(has_store, expected) -> None:
+    decision = decision_of(voters(a=1, b=1), assignments={"a": (1,), "b": (1,), "m": (1, 0)})
+    layout = LayoutConfig(stages=2, max_model_share=1.0)
+    context = context_of(decision, usable="abm", now=100.0, checkpoint_interval=4, layout=layout, rebalance=True)
+    context.times.stage_lost_at[0] = 0.0
+    context.peers.stores["m"] = has_store
+    assert stand_in(context, [0], ()) == expected

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -218,6 +219,17 @@ def test_a_card_works_among_homes_only_if_the_whole_run_gains(homes, cards, chan
     context = open_run(homes, cards, **changes)
     found = founder_move(context, context.view.peers)
     assert (found and (found.source, found.target)) == move
+
+
+@pytest.mark.parametrize(("large_stages", "target"), [({0}, 0), (set(), None)])
+def test_a_card_comes_to_a_large_stage_whose_homes_are_left_out_of_the_round_under_way(large_stages, target):
+    context = open_run([1], [0, 4])
+    context.setup = replace(context.setup, large_stages=frozenset(large_stages))
+    homes = context.decision.contributors
+    ready = context.view.peers - homes
+    assert founder_move(context, ready, spent=True) is None, "one that is only out of reach may return"
+    found = founder_move(context, ready, spent=True, left_out=homes)
+    assert (found and found.target) == target
 
 
 @pytest.mark.parametrize(("transit_s", "target"), [(0.0, None), (2.0, 0)])

@@ -1,0 +1,61 @@
+"""No contributor can hold up a flowing round for ever, or change it after its work is settled."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import cycle
+
+import pytest
+
+from actors.steps.consensus.leader_messages import ReadyToCommit, ReportUpdate
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.pipeline.messages import Forward, PassLog
+from actors.steps.rounds.flowing.memory import FlowMemory
+from tests.actors.steps.support.builders import report_of
+from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes, workers
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_home_that_cannot_reach_one_holder_after_the_other_is_excluded():
+    world = Homes()
+    context = world.home.core.context
+    holders = cycle(sorted(context.decision.spares))
+
+    def accusing(send):
+        if not isinstance(send.message, ReadyToCommit):
+            return send
+        own = {"generation": context.me.generation, "commit": context.step, "config_hash": context.setup.config_hash}
+        report = replace(report_of(unreachable=(next(holders),)), **own)
+        return replace(send, message=ReportUpdate(context.paxos.slot, context.paxos.promised, report))
+
+    world.change = accusing
+    assert workers(world.next_round()) == workers(world.clean) - {"c0"}
+    assert any("keep forcing new plans" in text for text in world.told("excluded"))
+
+
+def withholding_validations(send):
+    is_validation = isinstance(send.message, Forward) and send.message.purpose is Purpose.VALIDATE
+    return None if is_validation else send
+
+
+def test_a_validation_that_a_home_withholds_goes_to_another():
+    world = Homes(contributors=2, validate_every=INTERVAL)
+    world.change = withholding_validations
+    assert all(world.next_round().validation_loss is not None for _ in range(3))
+    assert world.told("late") and not world.told("validation-skipped")
+
+
+def test_a_round_goes_on_without_a_validation_that_is_always_lost():
+    world = Homes(contributors=1, validate_every=INTERVAL)
+    world.change = withholding_validations
+    world.until(lambda: world.told("validation-skipped"), 600.0)
+    assert "c0" in workers(world.next_round())
+
+
+def test_a_first_log_that_comes_after_the_work_is_settled_earns_nothing():
+    world = Homes()
+    memory = FlowMemory(world.named("s1r0").core.context)
+    memory.led.is_settled = True
+    memory.add_log(world.home.peer, PassLog(0, (0, 0, 0), (1, 0), 0, (), (0, 1), (), 0, 0, False, is_closed=True))
+    assert memory.ledger.work_of(world.home.peer) == ()
