@@ -192,7 +192,7 @@ def _is_for_lack_of_processors(most: _Use, waits: Mapping[str, float]) -> bool:
 def _processors(waits: Mapping[str, float]) -> Bottleneck:
     names = tuple(sorted(waits, key=lambda name: (-waits[name], name)))
     others = f" ({len(names) - 1} more {'wait' if len(names) > 2 else 'waits'}, too)" if len(names) > 1 else ""
-    sentence = f"Bottleneck: the machine of {names[0]} is short of processors. It waits for one "
+    sentence = f"Bottleneck: the machine of {names[0]} is short of processors. It waits for a processor "
     sentence += f"{_percent(waits[names[0]])} of the time{others}; fewer programs or participants there would help"
     return Bottleneck(Limit.PROCESSORS, names, None, waits[names[0]], sentence)
 
