@@ -134,7 +134,8 @@ class _Demo:
         is_in_time = self._has_happened(lambda: job.exit_code is not None, left_s)
         if not is_in_time:
             self._say("This machine is too slow for all steps, so the run stops here. --minutes gives it more time.")
-            self._watched["`tessera stop`"] = self._lab.start("stop", [*TESSERA, "stop", self._config.run_id])
+            # Only the job's end counts: this command fails if the run has finished meanwhile.
+            self._lab.start("stop", [*TESSERA, "stop", self._config.run_id])
         for name in STRANGERS:
             del self._watched[name]  # those of a stopped run wait for its return
         self._wait(lambda: job.exit_code is not None, "the end of the lab's job")

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import urllib.request
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -185,3 +186,20 @@ def test_a_part_that_fails_ends_the_demo_with_its_last_words(tmp_path, monkeypat
     assert "ZeroDivisionError" in capsys.readouterr().out
     home = re.search(r"/\S*td-\S+", (tmp_path / "demo" / "logs" / "ray.log").read_text())[0]
     assert not Path(home).parent.exists()
+
+
+def test_a_run_that_finishes_just_as_the_time_is_up_is_no_failure(tmp_path, monkeypatch):
+    demo = open_demo._Demo(load_open_demo([]), tmp_path, tmp_path, "", Console(quiet=True))
+    job = Mock(exit_code=None)
+    demo._watched = dict.fromkeys(open_demo.STRANGERS, Mock(exit_code=None))
+
+    def too_late(name, arguments):
+        job.exit_code = 0
+        return Mock(exit_code=2)
+
+    monkeypatch.setattr(demo._lab, "start", too_late)
+    for name in ("_public_line", "_start_stranger", "_start_control", "_invite_user", "_keep_model", "_show_result"):
+        monkeypatch.setattr(demo, name, Mock())
+    monkeypatch.setattr(demo, "_start_lab", lambda: job)
+    demo.run(0.0)
+    demo._show_result.assert_called_once()
