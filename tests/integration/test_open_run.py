@@ -73,6 +73,10 @@ def test_a_run_that_has_lost_one_of_its_two_voters_for_good_goes_on_when_the_own
     assert "the owner has removed a voter" in seeds.one(108_396)
 
 
+def test_a_run_that_loses_one_holder_before_the_other_has_its_state_again_goes_on_later():
+    assert {"holder_reboots", "leader_reboots"} <= seeds.one(108_496).keys()
+
+
 def test_a_majority_of_contributors_gets_no_vote_no_reserved_stage_and_no_conviction(tmp_path):
     with small_world(tmp_path, steps=14) as world:
         homes = joined(world, 4)

@@ -48,6 +48,8 @@ class OpenAudit:
         self._slot = 0
         self.figures: Counter[str] = Counter()
         self._committed_at = 0.0
+        self._held_at: dict[str, float] = {}
+        """Peer -> the time of the newest commit that it has taken part in."""
         self._is_excused = True
         """Whether the founders have given a reason to pause since the last commit, as they do at the start."""
         self._waited_s = 0.0
@@ -110,12 +112,12 @@ class OpenAudit:
         return is_full or world.network.blocked(home.peer, leader.peer)
 
     def _absent_founders(self) -> list[Home]:
-        """Return those that are off, have restarted since the last commit, or are no members."""
+        """Return those that are off, have taken part in no commit since their restart, or are no members."""
         members = self._world.decision.view.peers
         return [
             home
             for home in self._world.founders
-            if not home.up or home.since > self._committed_at or home.peer not in members
+            if not home.up or home.since > self._held_at.get(home.peer, 0.0) or home.peer not in members
         ]
 
     def _lacks_founders(self) -> bool:
@@ -144,6 +146,7 @@ class OpenAudit:
             self._breach("honest_convictions", f"decision {decision.slot} convicts somebody")
         if decision.record is not None and not decision.finished:
             self._check_commit(decision.record)
+            self._held_at |= dict.fromkeys(decision.holders, self._world.now)
             held = {one.stage for one in decision.members if one.peer_id in self._founders & set(decision.holders)}
             if len(held) < self._world.spec.layout.stages:
                 self._breach(
