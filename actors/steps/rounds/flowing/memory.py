@@ -107,9 +107,6 @@ class LedRound:
     spoilt: list[tuple[int, Route]] = field(default_factory=list)
     """The newest microbatches on whose routes a member has refused values that are not finite."""
     validated: dict[int, float] = field(default_factory=dict)
-    validation_tries: Counter[int] = field(default_factory=Counter)
-    """Validation microbatch -> how often it was released."""
-    skips_validation: bool = False
     losses: list[float] = field(default_factory=list)
     """The losses of the steps that are over."""
     ended_steps: int = 0
@@ -134,6 +131,9 @@ class LedRound:
     """Whether the round has waited for the leader's link, and has not gone on since."""
     first_ready_at: dict[int, float] = field(default_factory=dict)
     """Stage -> when the first of its members had the average."""
+    validation_tries: Counter[int] = field(default_factory=Counter)
+    """Validation microbatch -> how often it was released."""
+    skips_validation: bool = False
 
 
 class FlowMemory(Part):
