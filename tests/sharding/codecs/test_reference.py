@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-import torch
 
 from actors.interface.token_source import Int32
 from actors.steps.core.setup import TrainConfig
@@ -107,10 +106,10 @@ def test_a_stage_that_misses_what_the_others_have_learned_is_noticed(monkeypatch
 
 
 def _take_unless_last(
-    codecs: StageCodecs, name: str, average: torch.Tensor, take: Callable[..., None] = StageCodecs.take
+    codecs: StageCodecs, name: str, *arguments: object, take: Callable[..., None] = StageCodecs.take, **options: object
 ) -> None:
     if name != "codec.before.3.forward":
-        take(codecs, name, average)
+        take(codecs, name, *arguments, **options)
 
 
 @pytest.mark.slow
