@@ -9,6 +9,8 @@ import argparse
 from collections.abc import Callable
 
 SHELLS = ("bash", "zsh", "fish")
+_METHODS = {"codec.name": "codec", "optimizer.name": "optimizer", "averaging.outer_optimizer": "outer_optimizer"}
+"""Setting -> the kind of method that it names. Users can add their own, so these settings have no fixed choices."""
 
 
 def shell_script(shell: str) -> str:
@@ -34,10 +36,13 @@ def complete_with(action: argparse.Action, completer: Callable[..., list[str]]) 
 def complete_assignment(prefix: str, **_: object) -> list[str]:
     """Return the settings as `section.key=`, or after the `=` the allowed values of one."""
     from orchestrator.config.settings import user_settings
+    from sharding.parts import known_names
 
     key, equals, _value = prefix.partition("=")
     if not equals:
         return [f"{known}=" for known in user_settings() if "[]" not in known]
+    if key in _METHODS:
+        return [f"{key}={name}" for name in known_names(_METHODS[key])]
     setting = user_settings().get(key)
     values = setting.choices or (("true", "false") if setting.value_type is bool else ()) if setting else ()
     if setting and setting.may_be_auto:
