@@ -182,4 +182,5 @@ def test_the_status_names_a_machine_that_is_short_of_processors() -> None:
     console = Console(file=(shown := io.StringIO()), width=300)
     console.print(render_status(replace(status(members, 1, 2), profiles=profiles, processor_waits={name: 0.7})))
     assert f"SHORT OF PROCESSORS: {name} waits 70.0 % of the time for one" in shown.getvalue()
-    assert f"the machine of {name} is short of processors. It waits for a processor 70 %" in shown.getvalue()
+    sentence = f"Bottleneck: the machine of {name} is short of processors. It waits for a processor 70 %"
+    assert sentence in shown.getvalue()
