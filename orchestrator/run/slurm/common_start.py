@@ -109,7 +109,11 @@ class IdleRule:
     def _end_of_wait(self, since: float) -> float:
         if self._fruitless_starts > MAX_FRUITLESS_STARTS:  # its time limit has always come before its idle limit
             return since
-        common = next_common_start(since, self._period_s)
+        # A job that stayed for a whole period would leave just as the others come.
+        meeting_s = min(self._limit_s, self._period_s / 2)
+        end = since + max(self._limit_s, self._longest_queue_s)
+        if self._is_late:
+            end = max(end, next_common_start(since, self._period_s) + meeting_s)
         # A job that left just before a common start might not be back for it.
-        stays = self._is_late or common < since + 1.5 * self._limit_s
-        return max((common if stays else since) + self._limit_s, since + self._longest_queue_s)
+        nearest = next_common_start(end + meeting_s / 2, self._period_s) - self._period_s
+        return max(end, nearest + meeting_s)

@@ -13,7 +13,7 @@ HOUR_S = 3600
 TICK_S = 60
 
 
-def meeting(submitted, queues):
+def meeting(submitted, queues, limit_s=LIMIT_S):
     """Return when all jobs first run together, or None if one is held, and the seconds that each has idled.
 
     `queues` has the time for which each lab's queue keeps every one of its attempts.
@@ -26,7 +26,7 @@ def meeting(submitted, queues):
     for now in range(0, 100 * HOUR_S, TICK_S):
         for lab in labs:
             if lab not in rules and now >= starts_at[lab]:
-                rules[lab] = IdleRule(LIMIT_S, HOUR_S, queued_s=queues[lab], fruitless_starts=attempts[lab])
+                rules[lab] = IdleRule(limit_s, HOUR_S, queued_s=queues[lab], fruitless_starts=attempts[lab])
                 attempts[lab] += 1
         if len(rules) == len(labs):
             return now, idle_s
@@ -52,6 +52,23 @@ def test_the_labs_meet_although_the_queue_of_one_always_keeps_it_for_long(slowes
         # The slow lab may have given up just before the last one came. It then passes its queue once more.
         back_at = (last // HOUR_S + 1) * HOUR_S + slowest_s
         assert met_at <= (back_at // HOUR_S + 1) * HOUR_S + LIMIT_S
+
+
+@pytest.mark.parametrize("limit_s", [HOUR_S // 2, HOUR_S - 300, HOUR_S, HOUR_S + 300, 2 * HOUR_S, 3 * HOUR_S])
+def test_the_labs_meet_at_the_next_common_start_whatever_their_idle_limit_is(limit_s):
+    rng = random.Random(limit_s)
+    for _ in range(50):
+        submitted = [rng.randrange(8 * HOUR_S) for _ in range(4)]
+        queues = [rng.randrange(LIMIT_S // 2) for _ in submitted]
+        last = max(map(sum, zip(submitted, queues, strict=True)))
+        met_at, _ = meeting(submitted, queues, limit_s)
+        assert met_at is not None and met_at <= (last // HOUR_S + 1) * HOUR_S + LIMIT_S
+
+
+def test_a_job_that_keeps_its_nodes_after_a_long_queue_does_not_leave_at_a_common_start():
+    for queue_s in (HOUR_S - 60, HOUR_S, HOUR_S + 60):
+        rule = IdleRule(LIMIT_S, HOUR_S, recent_queues_s=[queue_s, 0])
+        assert rule.handle(0, "north") == [Wait("north", HOUR_S + LIMIT_S)]
 
 
 def test_a_lab_whose_partner_never_comes_idles_for_a_bounded_time():
