@@ -19,14 +19,14 @@ class Replica:
         self.counted = set()  # the microbatches whose gradients are in this replica's sum
 
 
-def send_through(route, index, tokens, repeated):
+def send_through(route, index, tokens, weight, repeated):
     """Pass one microbatch along its route, and its gradient back: actors/steps/rounds/stage_worker.py."""
     inputs, outputs = [tokens[:, :-1]], []
     for replica in route:
         outputs.append(replica.stage(inputs[-1]))
         inputs.append(outputs[-1].detach().requires_grad_())  # only values cross a link: sharding/codecs/
     loss = nn.functional.cross_entropy(inputs[-1].flatten(0, 1), tokens[:, 1:].flatten())
-    loss.backward()
+    (weight * loss).backward()  # its share of the step, whoever computes it: actors/shards/shard.py
     for stage, replica in reversed(list(enumerate(route))):
         # A stage that has counted the microbatch before only passes its gradient on.
         parameters = [] if stage in repeated else list(replica.stage.parameters())
@@ -46,16 +46,16 @@ def train_step(mesh, microbatches, dying=None):
         # A real route prefers fast replicas: actors/steps/routing/route_choice.py.
         route = [replicas[index % len(replicas)] for replicas in mesh]
         repeated = {stage for stage, replicas in enumerate(mesh) if any(index in one.counted for one in replicas)}
-        losses[index] = send_through(route, index, microbatches[index], repeated)
+        losses[index] = send_through(route, index, microbatches[index], 1 / len(microbatches), repeated)
         if dying in route:  # gossip notices that: actors/membership/
             mesh[route.index(dying)].remove(dying)
             waiting += dying.counted  # its sum is lost with it: actors/steps/planning/counted_microbatches.py
 
-    # The replicas of each stage average their gradients: actors/steps/averaging/allreduce.py.
+    # The replicas of each stage add their weighted gradients to the average: actors/steps/averaging/allreduce.py.
     averages = []
     for replicas in mesh:
         copies = zip(*(replica.stage.parameters() for replica in replicas), strict=True)
-        averages.append([sum(one.grad for one in same if one.grad is not None) / len(losses) for same in copies])
+        averages.append([sum(one.grad for one in same if one.grad is not None) for same in copies])
 
     # The commit. The leader proposes it once each stage has counted each microbatch once, with the factor that clips
     # the gradient: actors/steps/planning/commit_proposal.py. Voters then agree on it: actors/steps/consensus/paxos.py.

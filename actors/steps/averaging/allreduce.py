@@ -18,6 +18,7 @@ All arithmetic on a chunk is a `ChunkTask`, which a caller may run in other thre
 overlap. A task writes only to its own chunk of the average, and leaves all other state to its `then`.
 
 Gradients come weighted by their share of the step's tokens, so the sum over replicas is the average of the step.
+`Shard._compute` weights them, and with local steps `StageEngine.export_round`.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class AllReduce:
         in_place: the average is written over `values`, which otherwise are only read.
         format_: of the chunks; by default exact.
         key: of the rounding; another one in each step, so that errors do not repeat.
-        weights: of the replicas' shares; by default equal.
+        weights: decide how many chunks each replica owns, and do not weight gradients. By default they are equal.
         signed: each chunk needs an owner that signs its sum, so two replicas do not swap.
         grid: through which chunks pass; then `weights` do not count.
         final: the first chunks, as an earlier round has finished them at all replicas. Only the others are averaged.
