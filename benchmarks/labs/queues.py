@@ -100,6 +100,11 @@ def _traced(folder: Path, path: Path) -> dict[str, float]:
     trace = {lab: own for lab, own in read_trace(path).items() if any(end > start for start, end in own)}
     if len(trace) < 4:
         raise ConfigError(f"The trace {path} needs the jobs of four labs or more, and has {len(trace)}.")
+    seconds = max(own[-1][1] for own in trace.values())
+    for number, (lab, own) in enumerate(trace.items()):  # a misspelt name shows here
+        share = sum(end - start for start, end in own) / seconds
+        use = "" if number < 4 else ", only among six labs" if number < 6 <= len(trace) else ", left out"
+        sys.stderr.write(f"Lab {lab!r}: {len(own):,} jobs, for {100 * share:.0f} % of the time{use}.\n")
     figures = _figures(*Club.of(folder, 4).with_trace(trace))
     if len(trace) >= 6:
         figures["six_labs_gain_queues"], _ = Club.of(folder, 6).with_trace(trace)

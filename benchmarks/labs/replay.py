@@ -242,7 +242,7 @@ class Replay:
         mesh = self._config.mesh
         lab.queues_s.append(lab.job.queued_s)
         lab.idle = common_start.IdleRule(
-            mesh.idle_limit_s or math.inf,
+            mesh.idle_limit_s,
             mesh.common_start_s,
             queued_s=lab.job.queued_s,
             fruitless_starts=lab.fruitless_starts,
@@ -295,6 +295,8 @@ class Replay:
                     if self._run.phase is _Phase.RESTING:
                         self._stopped_at = None
         assert lab.idle is not None
+        if not self._config.mesh.idle_limit_s:
+            return
         for left in lab.idle.handle(self._now, awaited, has_stepped=lab.has_stepped):
             if isinstance(left, common_start.Requeue):
                 self._requeue(lab, left.begin)
