@@ -43,6 +43,7 @@ from orchestrator.hosting.switching.progress import Progress, RunNotes
 from orchestrator.hosting.switching.roll_call import RollCall
 from orchestrator.hosting.switching.signing import sign_switch
 from orchestrator.hosting.switching.status import labs_sentence, store_sentence
+from orchestrator.hosting.switching.tidying import Tidying
 from orchestrator.hosting.system import System
 from orchestrator.joining.background import Waiting
 from orchestrator.joining.clock import logging_failures
@@ -227,6 +228,7 @@ class SwitchingLab:
         system = self._system
         duties = Duties(self._folder, self._say, self._limits, system.clock, system.network)
         look = logging_failures(duties.look, "duties")
+        tidy = logging_failures(Tidying(self._folder).look, "checkpoints")
         with contextlib.ExitStack() as port:
             is_listening = False
             while True:
@@ -244,6 +246,7 @@ class SwitchingLab:
                     duties.courier.reached(address)
                 look(self._answering, is_paced=True)
                 self._follow_log()
+                tidy(self._notice, now)
                 effects = self._effects()
                 if any(isinstance(effect, rule.Start) for effect in effects):
                     return

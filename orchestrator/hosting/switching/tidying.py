@@ -1,0 +1,42 @@
+"""A waiting lab gets the small files of each new checkpoint by mail, and has no participant that deletes old ones."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from actors.participant.storage.state_dir import KEPT
+from checkpoint.catalog import checkpoint_ids
+from checkpoint.format.names import CheckpointId
+from checkpoint.retention import RetentionPolicy, outdated, recent_catalog
+from checkpoint.storage.store import Store
+from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.folder.settings import as_noticed
+from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import pinned_checkpoints
+from orchestrator.hosting.versions.room import DATA
+
+
+class Tidying:
+    """Deletes outdated checkpoints of which this lab has no data. Only a run can tell whether data may go."""
+
+    def __init__(self, folder: Path) -> None:
+        self._store = Store.open(str(folder / KEPT))
+        self._seen: list[CheckpointId] = []
+
+    def look(self, notice: Notice, now: float) -> None:
+        """Tidy up if a checkpoint has come. Raises OSError, StoreError."""
+        store = self._store
+        ids = sorted(checkpoint_ids(store))
+        if ids == self._seen:
+            return
+        rules = as_noticed(RunConfig(), notice).checkpoint
+        # The mail would bring the newest two again.
+        policy = RetentionPolicy(max(2, rules.keep_last), rules.keep_every_n, 3600 * rules.keep_hours)
+        pinned = pinned_checkpoints(notice.versions)
+        first = notice.versions[-1].first_timeline
+        for id in outdated(recent_catalog(store, policy), policy, now):
+            is_needed = id == rules.resumed or id.folder in pinned or id.timeline < first
+            if not is_needed and not any(path.endswith(DATA) for path in store.files(id.folder)):
+                store.delete([id.manifest])  # a reader must not take the rest for a checkpoint
+                store.delete_folder(id.folder)
+        self._seen = ids
