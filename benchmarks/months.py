@@ -1,7 +1,8 @@
 """Runs fresh seeds of the joint world with all features and faults, and counts the worlds that go wrong.
 
 Three seeds of six are one training with many features. Two are a club's life, from its lobby to later versions, and in
-one of these people are careless. In the sixth, labs pre-train in the jobs of their schedulers.
+one of these people are careless. In the sixth, labs pre-train in the jobs of their schedulers. Half of
+those have a cut for each majority.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from rich.console import Console
 from orchestrator.simulation.life.audit import play
 from orchestrator.simulation.life.careless import CarelessPlayer, careless_life
 from orchestrator.simulation.life.labs.player import LabsPlayer
-from orchestrator.simulation.life.labs.story import OCCURRENCES as LABS_OCCURRENCES
+from orchestrator.simulation.life.labs.story import OCCURRENCES as WITH_ONE_CUT
 from orchestrator.simulation.life.labs.story import labs_story
 from orchestrator.simulation.life.player import Player
 from orchestrator.simulation.life.rule_watch import RuleViolation
@@ -31,6 +32,9 @@ from orchestrator.simulation.months.planted import FAULTS, planted
 from orchestrator.simulation.months.story import NAMES, PAIRS, story_of
 from orchestrator.simulation.months.world import Convicted, ModelLost, MonthsWorld, Stalled
 from orchestrator.simulation.seeds import many
+from tests.integration.switching import drawn
+from tests.integration.switching import story as switching
+from tests.integration.switching.player import Player as SwitchingPlayer
 
 BROKEN = "broken_worlds"
 FAILURES: dict[type[Exception], str] = {
@@ -39,9 +43,10 @@ FAILURES: dict[type[Exception], str] = {
     Convicted: "honest_convictions",
     RuleViolation: "rule_violations",
 }
-KINDS = ("both", "training", "life", "careless", "labs")
+KINDS = ("both", "training", "life", "careless", "labs", "cuts")
 LIVES = "lives"
 LABS = "clubs_of_labs"
+LABS_OCCURRENCES = (*WITH_ONE_CUT, *switching.OCCURRENCES)
 
 
 def options(parser: argparse.ArgumentParser) -> None:
@@ -86,7 +91,10 @@ def outcome(seed: int, kind: str = KINDS[0], *, shows_trace: bool = False) -> Co
     is_life = kind == "life" or (kind == "both" and seed % 3 == 2)
     is_careless = kind == "careless" or (kind == "both" and seed % 6 == 5)
     failures = partial(_failures, seed, shows_trace=shows_trace)
-    if kind == "labs" or (kind == "both" and seed % 6 == 3):
+    has_labs = kind == "labs" or (kind == "both" and seed % 6 == 3)
+    if kind == "cuts" or (has_labs and seed % 4 >= 2):
+        counts = _labs_with_cuts(seed, failures)
+    elif has_labs:
         counts = _labs(seed, failures)
     elif is_life or is_careless:
         counts = _life(seed, failures, is_careless=is_careless)
@@ -112,6 +120,13 @@ def _labs(seed: int, failures: Callable[..., Counter[str]]) -> Counter[str]:
     with LifeWorld(seed) as world:
         player = LabsPlayer(world, labs_story(seed))
         counts = failures(player.play)
+    return counts + Counter([LABS, *map(_in_labs, player.met)])
+
+
+def _labs_with_cuts(seed: int, failures: Callable[..., Counter[str]]) -> Counter[str]:
+    with LifeWorld(seed) as world:
+        player = SwitchingPlayer(world, switching.story_of(seed))
+        counts = failures(partial(drawn.play, player))
     return counts + Counter([LABS, *map(_in_labs, player.met)])
 
 

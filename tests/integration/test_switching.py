@@ -5,14 +5,17 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from checkpoint.catalog import checkpoint_ids
 from orchestrator.simulation.life.labs.story import Blow, Lab
 from orchestrator.simulation.life.world import LifeWorld
 from tests.effort import by_effort
 from tests.integration.switching.cutting import Cutting
+from tests.integration.switching.drawn import play
 from tests.integration.switching.player import Player
 from tests.integration.switching.story import FOUR, LOST_LAB_WAIT_S, MOMENTS, SLOW, Story, Strike, story_of
 
@@ -133,10 +136,18 @@ def test_the_labs_train_further_although_the_host_has_missed_the_end_and_go_on_s
     assert trained_by(player)[1] == ALL - {"north"} and ALL - {"east"} in trained_by(player)
 
 
+def test_a_lab_that_no_cut_takes_in_keeps_only_the_usual_checkpoints():
+    fast = tuple(replace(lab, speed=1.0) for lab in FOUR)
+    with playing(Story(11, labs=fast, steps=80)) as player:
+        player.play_until(lambda: player.step >= 75)
+        (left_out,) = ALL - trained_by(player)[-1]
+        assert sorted(id.commit for id in checkpoint_ids(player.world.machines[left_out].store)) == [50, 60, 70]
+
+
 @pytest.mark.parametrize("seed", range(by_effort(quick=1, usual=2, long=100)))
 def test_drawn_stories(seed):
-    with playing(story_of(seed)):
-        pass
+    with LifeWorld(seed) as world:
+        play(Player(world, story_of(seed)))
 
 
 def test_the_trace_shows_what_the_labs_say_at_a_switch():

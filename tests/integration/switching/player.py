@@ -88,12 +88,6 @@ class Player:
                 attached.append((False, 0.0, machine.peer))
         return min(attached, default=(False, 0.0, ""))[2]
 
-    def play(self) -> None:
-        """Found the club, train to the end, and open the model."""
-        self.begin()
-        self.play_until(self.is_over)
-        self.check_end()
-
     def begin(self) -> None:
         """Found the club, and submit all jobs."""
         self.founding.found()
@@ -130,6 +124,8 @@ class Player:
         job.poll()
         if job.state is JobState.HELD or (job.state is JobState.ENDED and not (machine.folder / FINISHED).exists()):
             raise self.world.violation(f"the job of {job.name} has ended before the training: {machine.refusal}")
+        if "since no cut has only" in job.awaited:
+            self.met.add("a wait of too few labs")
         notice = machine.notice
         if notice is not None and RunNotes.read(machine.folder, notice.number).has_closed:
             self._moments.add("a signature")
@@ -160,6 +156,8 @@ class Player:
         """Take a lab's job away."""
         if self.jobs[strike.lab].strike(strike.blow, strike.away_s):
             self.met.add(f"{strike.blow} at {strike.moment if isinstance(strike.moment, str) else 'a step'}")
+            if isinstance(strike.moment, str):
+                self.met.add(f"a blow at {strike.moment}")
             self._may_lose |= strike.blow is not Blow.PREEMPTION
             if strike.restores and self._has_copies:
                 self._restoring.add(strike.lab)
@@ -167,8 +165,10 @@ class Player:
 
     def leave(self, lab: str) -> None:
         """Cancel a lab's job for good."""
+        job = self.jobs[lab]
         self.strike(Strike(lab, 0, away_s=math.inf))
-        self.play_until(lambda: self.jobs[lab].state is JobState.QUEUED)
+        self.play_until(lambda: job.state in (JobState.QUEUED, JobState.ENDED))
+        job.starts_at = math.inf
 
     def _watch(self, home: Home, effect: effects.Effect) -> None:
         assert home.participant is not None
@@ -192,10 +192,13 @@ class Player:
                 labs = frozenset(member.name.partition("-")[0] for member in decision.members)
                 if decision.record.step == spec.checkpoint.first_commit and not decision.rollbacks:
                     self.trained.append((labs, spec.layout.stages))
+                    if self.story.labs[0].name not in labs:
+                        self.met.add("a cut without the host")
 
     def _begun(self, spec: ParticipantSpec) -> None:
         if self._run is not None:
             self._moments.add("a new run")
+            self.met.add("a switch")
         self._run = spec
         self._slot = 0
         self._reached(spec.checkpoint.first_commit)

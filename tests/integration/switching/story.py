@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from orchestrator.simulation.life.labs.story import CHANGES, NAMES, Blow, Lab, LabsStory
 
@@ -34,6 +34,16 @@ MOMENTS = ("a hand-over", "a signature", "a new run")
 
 
 @dataclass(frozen=True)
+class NewCuts:
+    """The host asks the trustees for other cuts once the training has reached a step."""
+
+    step: int
+    without: str = ""
+    """A lab that leaves for good before."""
+    newcomer: Lab | None = None
+
+
+@dataclass(frozen=True)
 class Story:
     """One world. Its first lab hosts, and its strikes come in their order."""
 
@@ -47,6 +57,7 @@ class Story:
     """The step at which the relay fails, and for how long."""
     has_cuts: bool = True
     """Whether it is founded with them. If not, each lab has one stage, as in release 0.11.0."""
+    new_cuts: NewCuts | None = None
 
     @property
     def founding(self) -> LabsStory:
@@ -65,6 +76,20 @@ class Story:
         return LabsStory(self.seed, self.labs, change=self.change, settings=settings)
 
 
+OCCURRENCES = (
+    "a switch",
+    "a cut without the host",
+    "a wait of too few labs",
+    *(f"a blow at {moment}" for moment in MOMENTS),
+    "old folder",
+    "relay down",
+    "a lab that has left",
+    "a new lab",
+    "cuts for a club without any",
+)
+"""What only these labs can meet."""
+
+
 def story_of(seed: int) -> Story:
     """Draw the story of a seed."""
     rng = random.Random(f"switching {seed}")
@@ -81,7 +106,23 @@ def story_of(seed: int) -> Story:
             strikes.append(_strike(rng, rng.choice(names), rng.choice([step, *MOMENTS, *MOMENTS])))
     change = rng.choice(CHANGES) if rng.random() < 0.3 else ""
     relay_down = (rng.randrange(1, STEPS), rng.choice([20.0, 70.0])) if rng.random() < 0.2 else None
-    return Story(seed, tuple(strikes), labs, change=change, relay_down=relay_down)
+    story = Story(seed, tuple(strikes), labs, change=change, relay_down=relay_down)
+    if rng.random() < 0.3:
+        limited = (replace(lab, time_limit_s=rng.choice([200, 300, 3600])) for lab in labs)
+        story = replace(story, labs=tuple(limited))
+    return _with_new_cuts(rng, story) if not change and rng.random() < 0.4 else story
+
+
+def _with_new_cuts(rng: random.Random, story: Story) -> Story:
+    step = rng.randrange(3, STEPS // 2)
+    labs = story.labs
+    story = replace(story, steps=2 * STEPS)
+    match rng.randrange(3):
+        case 0:
+            return replace(story, new_cuts=NewCuts(step, without=rng.choice(labs[1:]).name))
+        case 1:
+            return replace(story, new_cuts=NewCuts(step, newcomer=replace(labs[-1], name=NAMES[len(labs)])))
+    return replace(story, has_cuts=False, new_cuts=NewCuts(step))
 
 
 def _strike(rng: random.Random, lab: str, moment: int | str) -> Strike:

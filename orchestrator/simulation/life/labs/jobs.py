@@ -158,6 +158,7 @@ class Job:
             self._met.add("late job")
         for machine in self.machines:
             machine.refusal = ""
+            machine.job_ends_at = world.now + self.lab.time_limit_s
             machine.job = Place(machine.name, job=f"{self.name} {self._submissions}", requeues=str(self._requeues))
             if machine.peer:
                 world.hub.move(machine.peer)
