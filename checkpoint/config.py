@@ -88,6 +88,8 @@ class CheckpointConfig:
     """What `tessera set` has changed before the resumed checkpoint, as JSON. The launcher sets it."""
     resumed_losses: list[float] = field(default_factory=list, hash=False)
     """The losses of the last steps before the resumed checkpoint, by which spikes are found. The launcher sets it."""
+    resumed_skips: list[int] = field(default_factory=list, hash=False)
+    """The step and then the samples of each skip that labs have made with earlier cuts. The launcher sets it."""
     continued: list[str] = field(default_factory=list, hash=False)
     """The earlier runs of this training in `url`, as `RUN@FOLDER`. `keep_last` also covers their checkpoints up to that
     one. The launcher sets it."""
@@ -115,6 +117,11 @@ class CheckpointConfig:
             return BestStep.from_json(json.loads(self.resumed_best)) if self.resumed_best else None
         except (ValueError, RecursionError):
             return None
+
+    @property
+    def skips_before(self) -> list[tuple[int, int]]:
+        """The content of `resumed_skips`, as pairs of a step and a number of samples."""
+        return list(zip(self.resumed_skips[::2], self.resumed_skips[1::2], strict=False))
 
     @property
     def is_of_club(self) -> bool:

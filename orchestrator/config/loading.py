@@ -285,6 +285,7 @@ SHARED_CHECKPOINT_SETTINGS = (
     "resume_manifest",
     "resumed_best",
     "resumed_changes",
+    "resumed_skips",
     "keepers",
     "admission",
     "admitted",

@@ -60,6 +60,7 @@ def owners_changes(decision: Decision) -> int:
 def may_skip(context: StepContext) -> bool:
     """Whether the run may skip samples once more."""
     skips = len(context.decision.changes) - owners_changes(context.decision)
+    skips += len(context.setup.checkpoint.skips_before)
     return skips < context.setup.train.max_spike_rollbacks and not why_not_steerable(context)
 
 

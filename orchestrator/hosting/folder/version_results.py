@@ -77,7 +77,9 @@ def is_last(manifest: Manifest, notice: Notice, last_commit: int) -> bool:
 
 def _added_steps(manifest: Manifest, notice: Notice) -> int:
     """Return by how many steps `tessera set` had lengthened the run of a notice when it wrote a checkpoint."""
-    if manifest.id.timeline < notice.first_timeline:  # it is of an earlier version
+    has_cuts = notice.settings.get("layout.majority_cuts")  # then the training may have had earlier runs
+    first = notice.in_training.first_timeline if notice.in_training and has_cuts else notice.first_timeline
+    if manifest.id.timeline < first:  # it is of an earlier version
         return 0
     configured = int(notice.settings.get(LAST_STEP, TrainConfig.steps))
     with contextlib.suppress(ValueError, TypeError):

@@ -203,7 +203,7 @@ class SwitchCut:
     settings: str
     """Those that name the checkpoint and the next timeline, as JSON."""
     applied_settings: int = 0
-    """How many agreed changes of settings the closed run had applied before that checkpoint."""
+    """How many agreed changes of settings the closed run has settled. The next one begins with them."""
     kind: Literal["switch"] = "switch"
 
 

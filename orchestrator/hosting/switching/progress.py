@@ -20,6 +20,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.switching.carried import with_steering
 from orchestrator.hosting.switching.cuts import own_seats
 from orchestrator.hosting.switching.rule import Presence, Saved
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -78,7 +79,7 @@ class Progress:
             step = max(step, decision.step)
         waited_s = now - notes.lacks_since[1] if notes.lacks_since and notes.lacks_since[0] == step else 0.0
         timeline = notice.first_timeline + (len(decision.rollbacks) if decision else 0)
-        checkpoint = self._newest_checkpoint(notice, decision)
+        checkpoint = with_steering(self._newest_checkpoint(notice, decision), decision)
         if decision is not None and decision.finished:  # the closing step changes no weight
             step -= 1
         return Presence(notice.number, step, checkpoint, timeline, is_running, notes.has_closed, waited_s, seconds_left)
@@ -101,9 +102,7 @@ class Progress:
         for id in sorted(checkpoint_ids(self._store), reverse=True):
             is_of_run = id.timeline == timeline_of(rollbacks, id.commit, notice.first_timeline)
             if is_of_run and (manifest := self._usable(id)) is not None:
-                changes = decision.changes if decision else ()
-                applied = sum(bool(change.signature) and change.step < id.commit for change in changes)
-                return Saved(id.timeline, id.commit, manifest.digest, applied)
+                return Saved(id.timeline, id.commit, manifest.digest)
         settings = notice.settings
         if not settings.get("checkpoint.resume_manifest"):
             return None

@@ -27,7 +27,13 @@ class Saved:
     manifest: str = ""
     """The hash of its manifest."""
     changes: int = 0
-    """How many agreed changes of settings the present run had applied when it wrote this."""
+    """How many agreed changes of settings the present run has settled, also after this checkpoint."""
+    decided_at: tuple[int, ...] = ()
+    """The step from which the `+500` of each of them counts."""
+    skips: tuple[tuple[int, int], ...] = ()
+    """The step and the samples of each skip that the present run has decided."""
+    rollbacks: tuple[int, ...] = ()
+    """The commit to which each rollback of the present run has returned."""
 
 
 @dataclass(frozen=True)

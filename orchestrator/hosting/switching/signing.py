@@ -10,11 +10,12 @@ from pathlib import Path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.settings import as_noticed
-from orchestrator.hosting.formats.notice import Notice, write_founders
+from orchestrator.hosting.formats.notice import write_founders
 from orchestrator.hosting.log.changes import Intention, SwitchCut, Word
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.log.switch_rules import OF_A_START
+from orchestrator.hosting.switching.carried import steered_start
 from orchestrator.hosting.switching.progress import RunNotes
 from orchestrator.hosting.switching.rule import Saved, Switch
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
@@ -26,7 +27,7 @@ def sign_switch(club: ClubFolder, state: ClubState, switch: Switch) -> None:
 
     The lab's participants must have ended. Signing the same again changes nothing.
     """
-    settings = _start_settings(state.notice, club.url, switch.checkpoint)
+    settings = _start_settings(state, club.url, switch.checkpoint)
     settings["checkpoint.first_timeline"] = switch.first_timeline
     notes = RunNotes.read(club.folder, state.notice.number)
     if not notes.has_closed:
@@ -35,9 +36,10 @@ def sign_switch(club: ClubFolder, state: ClubState, switch: Switch) -> None:
     ClubLog(club.folder, state).answer(Intention((change,), after=state.entry), Word.AGREES)
 
 
-def _start_settings(notice: Notice, url: str, saved: Saved) -> dict[str, object]:
-    """Return the settings with which a run continues a checkpoint of the run of a notice, by their keys."""
-    config = as_noticed(RunConfig(), notice)
+def _start_settings(state: ClubState, url: str, saved: Saved) -> dict[str, object]:
+    """Return the settings with which a run continues a checkpoint of the run of a state, by their keys."""
+    notice = state.notice
+    config = steered_start(as_noticed(RunConfig(), notice), state.run_settings, saved)
     store = replace(config.checkpoint, url="", resume=url, resume_timeline=saved.timeline, resume_commit=saved.commit)
     # This chooses as a founder's site does, which takes the owner's key from its roster.
     with tempfile.TemporaryDirectory() as folder:

@@ -207,6 +207,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     for change in changes if config.site.trains else ():  # they are about the training
         report_event(change)
     first = next_sample(manifest, config)
+    # A manifest counts only the skips before its commit.
+    first += sum(samples for step, samples in settings.skips_before if step >= manifest.id.commit)
     if history and config.site.trains:
         mix = {MIX: history.mixes[-1][1]} if history.mixes else {}
         total = config.codec_steps.total(history.values.get(LAST_STEP, config.train.steps))

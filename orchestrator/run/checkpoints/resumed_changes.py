@@ -12,7 +12,10 @@ def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
     """Return the changes that stay. Raises ConfigError.
 
     The same command continues the steered run. A setting that the user has edited since then has its new value.
+    Labs that go on with another cut have signed their changes, which include those after the checkpoint.
     """
+    if config.layout.majority_cuts and config.checkpoint.club and config.checkpoint.resume_manifest == manifest.digest:
+        return History.from_text(config.checkpoint.resumed_changes)
     try:
         history = History.from_text(str(manifest.data_position.get(CHANGES, "")))
     except ValueError as error:

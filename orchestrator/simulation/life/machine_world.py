@@ -34,7 +34,7 @@ from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.trace import Trace
 from orchestrator.simulation.world import DOWN, Condition
-from sharding.plan.steering import Change
+from sharding.plan.steering import Change, moved_to
 
 COMPUTE_S = 0.5
 
@@ -181,10 +181,8 @@ class MachineWorld(RuntimeWorld):
         first, _ = next(iter(self.runs.values()))
         opener = cast(SteerableOpener, first.tokens)
         tokens = opener()
-        resumed = spec.checkpoint.resumed
         assert tokens is not None
-        assert resumed is not None
-        earlier = self._changes_before(resumed)
+        earlier = self._changes_before(spec)
 
         def steered(changes: tuple[Change, ...]) -> Reference:
             changes = (*earlier, *changes)
@@ -194,14 +192,17 @@ class MachineWorld(RuntimeWorld):
         invariants.steered = steered
         return invariants
 
-    def _changes_before(self, id: CheckpointId | None) -> tuple[Change, ...]:
-        """Return the changes of settings that the runs have decided which lead to a checkpoint."""
-        if id is None:
+    def _changes_before(self, spec: ParticipantSpec) -> tuple[Change, ...]:
+        """Return what the runs before this one have decided. For them, each switch is a rollback to its checkpoint."""
+        earlier = [
+            run for run in self.runs.values() if run[0].checkpoint.first_timeline < spec.checkpoint.first_timeline
+        ]
+        if not earlier:
             return ()
-        begun = (run for run in self.runs.values() if run[0].checkpoint.first_timeline <= id.timeline)
-        spec, invariants = max(begun, key=lambda run: run[0].checkpoint.first_timeline)
-        decided = invariants.decisions[max(invariants.decisions)].changes
-        return *self._changes_before(spec.checkpoint.resumed), *(one for one in decided if one.step < id.commit)
+        before, invariants = max(earlier, key=lambda run: run[0].checkpoint.first_timeline)
+        accepted = (vote.accepted.decision for vote in invariants.votes.values() if vote.accepted)
+        last = max((*invariants.decisions.values(), *accepted), key=lambda decision: decision.slot, default=None)
+        return moved_to((*self._changes_before(before), *(last.changes if last else ())), spec.checkpoint.first_commit)
 
     def end_participant(self, home: Home, condition: Condition = Condition.CRASHED) -> None:
         """Kill a participant's process, if it runs."""
