@@ -78,7 +78,7 @@ class Player:
 
     def _answering_at_relay(self) -> str:
         """A relay passes a call to the host's participant, or else to whoever has been attached for longest."""
-        attached = []
+        attached: list[tuple[bool, float, str]] = []
         for machine in self.world.machines.values() if self.world.now >= self._relay_back_at else ():
             homes = (home for home in (machine.home, *machine.further_homes) if home and home.up and home.runtime)
             attached += ((home.spec.mesh.has_ticket, home.since, home.peer) for home in homes)

@@ -103,7 +103,8 @@ def story_of(seed: int) -> Story:
     for step in sorted(rng.sample(range(1, STEPS + 1), rng.randint(2, 3))):
         strikes.append(_strike(rng, rng.choice(names), step))
         if rng.random() < 0.5:
-            strikes.append(_strike(rng, rng.choice(names), rng.choice([step, *MOMENTS, *MOMENTS])))
+            moments: list[int | str] = [step, *MOMENTS, *MOMENTS]
+            strikes.append(_strike(rng, rng.choice(names), rng.choice(moments)))
     change = rng.choice(CHANGES) if rng.random() < 0.3 else ""
     relay_down = (rng.randrange(1, STEPS), rng.choice([20.0, 70.0])) if rng.random() < 0.2 else None
     story = Story(seed, tuple(strikes), labs, change=change, relay_down=relay_down)

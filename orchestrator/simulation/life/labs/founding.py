@@ -19,7 +19,7 @@ from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.joining.ticket_config import is_renewed
 from orchestrator.joining.ticket_file import read_tickets
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.simulation.life.labs.login_node import on_login_node
+from orchestrator.simulation.life.labs.login_node import Result, on_login_node
 from orchestrator.simulation.life.labs.story import COMMON_START_S, IDLE_LIMIT_S, SNAPSHOT_INTERVAL, Lab, LabsStory
 from orchestrator.simulation.life.machine import CLUB, Machine
 from orchestrator.simulation.life.player import DAY_S
@@ -193,11 +193,11 @@ class Founding:
         console = self._world.console(self._machine(self._host))
         self._run(self._host, partial(host_command, host_options(**given), "", console, self._world.system))
 
-    def _run(self, lab: Lab, command: Callable[[], object]) -> object:
+    def _run(self, lab: Lab, command: Callable[[], Result]) -> Result:
         """Return what a command returns. None of them waits, so nobody else runs meanwhile."""
         world = self._world
 
-        def in_mail_folder() -> object:
+        def in_mail_folder() -> Result:
             with contextlib.chdir(self._mail):
                 return command()
 
