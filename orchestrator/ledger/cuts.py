@@ -13,7 +13,8 @@ from typing import Any
 from orchestrator.ledger.genesis import Genesis
 
 CUTS = "cuts"
-_OF_ONE_CUT = ("layout", "checkpoint")
+_OF_ONE_CUT = ("layout", "checkpoint", "serve")
+"""The sections that a switch changes. Only the first cut can answer with an earlier version."""
 
 
 def first_era(settings: Mapping[str, Any]) -> int:
@@ -22,8 +23,13 @@ def first_era(settings: Mapping[str, Any]) -> int:
     So its steps replace those that an earlier cut has given up, as after a rollback. It is 0 for all other runs.
     """
     checkpoint = settings.get("checkpoint", {})
-    is_continued = checkpoint.get("keepers") and checkpoint.get("resume_manifest") and not settings["serve"].get("only")
+    is_continued = checkpoint.get("keepers") and checkpoint.get("resume_manifest") and not _only_serves(settings)
     return int(checkpoint["first_timeline"]) if is_continued and settings["layout"].get("majority_cuts") else 0
+
+
+def _only_serves(settings: Mapping[str, Any]) -> bool:
+    """A run does not sign a section that has only defaults."""
+    return bool(settings.get("serve", {}).get("only"))
 
 
 def first_timeline(genesis: Genesis) -> int:
@@ -36,6 +42,11 @@ def first_commit(genesis: Genesis) -> int:
     return int(genesis.settings["checkpoint"].get("resume_commit") or 0)
 
 
+def resumed_timeline(genesis: Genesis) -> int:
+    """Return the timeline of the checkpoint with which a run has begun."""
+    return int(genesis.settings["checkpoint"].get("resume_timeline") or 0)
+
+
 def begins_training(genesis: Genesis) -> bool:
     """Whether a run has the first step of its training. That of a club's later version begins its schedule."""
     return bool(first_commit(genesis) == genesis.settings["optimizer"].get("schedule_start", 0))
@@ -43,6 +54,8 @@ def begins_training(genesis: Genesis) -> bool:
 
 def is_same_training(one: Genesis, other: Genesis) -> bool:
     """Whether two runs differ at most in their cut and in the checkpoint with which they begin."""
+    if _only_serves(one.settings) != _only_serves(other.settings):
+        return False
     first, second = ({k: v for k, v in x.settings.items() if k not in _OF_ONE_CUT} for x in (one, other))
     return (one.run_id, one.authority, first) == (other.run_id, other.authority, second)
 
@@ -56,7 +69,6 @@ def earlier_runs(genesis: Genesis, known: Iterable[Genesis]) -> Iterator[tuple[G
     """Yield the known runs that lead to one, the newest first, each with the commit up to which its steps count."""
     same = [other for other in known if is_same_training(genesis, other)]
     for earlier in sorted(same, key=first_timeline, reverse=True):
-        resumed = genesis.settings["checkpoint"].get("resume_timeline") or 0
-        if first_era(genesis.settings) and first_timeline(earlier) <= resumed:
+        if first_era(genesis.settings) and first_timeline(earlier) <= resumed_timeline(genesis):
             yield earlier, first_commit(genesis)
             genesis = earlier

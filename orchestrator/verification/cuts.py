@@ -6,12 +6,22 @@ import contextlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
-from orchestrator.ledger.cuts import CUTS, begins_training, earlier_runs, first_commit, first_era
+from actors.steps.consensus.timeline import timeline_of
+from orchestrator.ledger.cuts import (
+    CUTS,
+    begins_training,
+    earlier_runs,
+    first_commit,
+    first_era,
+    first_timeline,
+    resumed_timeline,
+)
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.output.ranges import Ranges
@@ -30,6 +40,13 @@ class _Part:
 
     def counts(self, step: int) -> bool:
         return self.end is None or step < self.end
+
+    def leads_to(self, later: Genesis) -> bool:
+        """Whether a later run begins with a commit of this one, and not with that step of a run in between."""
+        commit = first_commit(later)
+        decision = self.run.commits.get(commit - 1)
+        rollbacks = () if decision is None else decision.rollbacks
+        return timeline_of(rollbacks, commit, first_timeline(self.genesis)) == resumed_timeline(later)
 
 
 class ProvenTraining:
@@ -70,7 +87,7 @@ class ProvenTraining:
     @cached_property
     def run(self) -> ProvenRun:
         """The newest run, with the counts, the rollbacks and the first problem of all."""
-        *earlier, newest = self._parts
+        newest = self._parts[-1]
         if not first_era(newest.genesis.settings):
             return newest.run
         first = first_commit(self._parts[0].genesis)
@@ -82,12 +99,14 @@ class ProvenTraining:
         )
         if not begins_training(self._parts[0].genesis):
             return replace(run, problem=f"no decisions of the cuts before step {first} are here", has_gap=True)
-        for part in earlier:
+        for part, later in pairwise(self._parts):
             assert part.end is not None
             if part.run.problem:
                 return replace(run, problem=part.run.problem, has_gap=part.run.has_gap)
             if lacking := set(range(first_commit(part.genesis), part.end)).difference(part.run.commits):
                 return replace(run, problem=f"the decision of step {min(lacking) + 1} is not here", has_gap=True)
+            if not part.leads_to(later.genesis):
+                return replace(run, problem=f"the decision of step {part.end} is not here", has_gap=True)
         return run
 
     @staticmethod

@@ -1,0 +1,102 @@
+"""Which earlier runs count for a training whose labs have changed their cut."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
+from orchestrator.config.loading import shared_values
+from orchestrator.config.run_config import RunConfig
+from orchestrator.ledger.cuts import cut_folder, first_era
+from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.verification.cuts import ProvenTraining
+from orchestrator.verification.proven_run import follow
+from tests.actors.steps.support.builders import commit_record
+from tests.orchestrator.verification.signed_run import COUNTED, SignedRun, Signing
+
+
+class Cuts:
+    """Writes the signed ledgers of runs with the same members."""
+
+    def __init__(self, folder):
+        self.first = SignedRun(folder / "keys")
+        self.first.write()
+        self.report = folder / "report"
+
+    def write(self, timeline, resumed, steps, serve=None, rollback=None):
+        """Return the folder of a run that continues a (timeline, commit). `rollback` is (step, commit)."""
+        settings = self.first.genesis.settings
+        start = {"first_timeline": timeline, "keepers": 2}
+        if resumed is not None:
+            start |= {"resume_timeline": resumed[0], "resume_commit": resumed[1], "resume_manifest": "hash"}
+        changes = {"checkpoint": start, "layout": {"majority_cuts": True}, "serve": {"after_training": False}}
+        changes["serve"] |= serve or {}
+        settings = {**settings, **{section: settings.get(section, {}) | one for section, one in changes.items()}}
+        genesis = replace(self.first.genesis, settings=settings)
+        members = tuple(replace(member, generation=1) for member in genesis.view.members)
+        stages = {member.name: member.stage for member in members}
+        decisions = [Decision(1, 1, members, steps[0])]
+        rollbacks = ()
+        for step in steps:
+            if step != decisions[-1].step:
+                rollbacks = (rollback,)
+                decisions.append(Decision(len(decisions) + 1, 1, members, step, rollbacks=rollbacks))
+            slot = len(decisions) + 1
+            record = commit_record(step, counted=COUNTED, stages=stages, slot=slot, tokens=400, era=len(rollbacks))
+            decisions.append(Decision(slot, 1, members, step + 1, record, rollbacks=rollbacks))
+        signers = {
+            key.peer_id: DecisionProofs(genesis.run_id, Signing(key), lambda message: False, genesis.config_hash)
+            for key in self.first.keys.values()
+        }
+        folder = cut_folder(self.report, genesis)
+        folder.mkdir(parents=True)
+        with closing(LedgerFile(folder)) as ledger:
+            ledger.begin(genesis)
+            view = genesis.view
+            for decision in decisions:
+                votes = {peer: signer.sign(view, 0, decision) for peer, signer in signers.items()}
+                ledger.add(ProvenDecision(decision, signers[members[0].peer_id].prove(view, 0, votes)))
+                view = decision.view
+        return folder
+
+    def training(self, newest):
+        ledger = Ledger(newest)
+        return ProvenTraining(self.report, ledger.genesis, ledger, follow(ledger.genesis, ledger))
+
+
+@pytest.fixture
+def cuts(tmp_path):
+    return Cuts(tmp_path)
+
+
+def test_a_club_without_cuts_continues_a_version_with_the_default_settings_of_serving():
+    config = RunConfig()
+    store = replace(config.checkpoint, keepers=2, resume_manifest="ab" * 32, first_timeline=1)
+    assert first_era(shared_values(replace(config, checkpoint=store))) == 0
+
+
+def test_steps_that_were_given_up_do_not_stand_in_for_those_of_a_missing_cut(cuts):
+    cuts.write(0, None, range(5))
+    newest = cuts.write(4, (2, 4), range(4, 6))
+    run = cuts.training(newest).run
+    assert run.has_gap and "step 4" in run.problem
+
+    cuts.write(2, (0, 2), range(2, 4))
+    training = cuts.training(newest)
+    assert (training.run.problem, training.cuts, training.steps) == ("", 3, 6)
+
+
+def test_a_cut_continues_a_checkpoint_from_after_a_rollback(cuts):
+    cuts.write(0, None, [0, 1, 2, 1, 2, 3], rollback=(3, 1))
+    training = cuts.training(cuts.write(3, (1, 4), range(4, 6)))
+    assert (training.run.problem, training.steps) == ("", 6)
+
+
+def test_the_first_cut_counts_although_only_it_has_answered_with_an_earlier_version(cuts):
+    cuts.write(0, None, range(2), serve={"while_training": True, "published": "t0000-c0000000009:ab"})
+    training = cuts.training(cuts.write(2, (0, 2), range(2, 4)))
+    assert (training.run.problem, training.steps) == ("", 4)
