@@ -20,7 +20,7 @@ from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.last_save import last_save_s
 from actors.steps.durability.messages import HandingOver
 from actors.steps.durability.pause_snapshots import PauseSnapshots
-from actors.steps.member.interruption import Interruption
+from actors.steps.member.interruption import PASSES_S, Interruption
 from actors.steps.pipeline.shard_queue import ShardQueue
 
 MISSING_HEARTBEATS = 3
@@ -40,6 +40,7 @@ class Handover(Interruption):
         self._told_at = -math.inf
         self._whole_at = -math.inf
         """When each stage last had a member that could be reached."""
+        self._saving_since = math.inf
         self._saved_at = math.inf
 
     @on_message(HandingOver)
@@ -62,8 +63,9 @@ class Handover(Interruption):
         context = self._context
         setup = context.setup
         now = context.now
-        if self._may_commit():
-            return False  # the others have not decided on its step in time, so no commit is known to be the last
+        if self._may_commit():  # no commit is known to be the last, and without this member none gets a checkpoint
+            return now < self._asked_at + PASSES_S
+        self._saving_since = min(self._saving_since, now)
         if now >= self._told_at + setup.heartbeat_s:
             self._told_at = now
             context.send_members(HandingOver(context.decision.slot))
@@ -74,5 +76,5 @@ class Handover(Interruption):
         if len(served) == setup.stages:
             self._whole_at = now
             self._saver.save_now()
-        is_late = now >= self._final_since + last_save_s(setup.min_timeout_s, setup.stage_bytes)
+        is_late = now >= self._saving_since + last_save_s(setup.min_timeout_s, setup.stage_bytes)
         return not is_late and now < self._whole_at + MISSING_HEARTBEATS * setup.heartbeat_s

@@ -1,0 +1,55 @@
+"""A lab that has to go stays until the others know which commit is the last."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from actors.steps.core import effects
+from actors.steps.core.events import Interrupted
+from actors.steps.durability.messages import HandingOver
+from actors.steps.member.going_away import STEP_S
+from actors.steps.member.handover import Handover
+from actors.steps.member.interruption import PASSES_S
+from tests.actors.steps.support import parts
+
+
+class ReadyMember:
+    """Has reported the step under way as ready, and then gets its notice. Its snapshot is written at once."""
+
+    def __init__(self):
+        self.context = parts.context(layout=(1, 1, 1))
+        self.context.plan.reported = SimpleNamespace(slot=self.context.paxos.slot)
+        self.saves = []
+        self.saver = SimpleNamespace(settled=False, save_now=lambda: self.saves.append(self.context.now))
+        snapshots = SimpleNamespace(is_paused=False, save_now=lambda: True)
+        self.part = Handover(self.context, snapshots, SimpleNamespace(is_busy=False), self.saver)
+        self.part.interrupt(Interrupted())
+
+    def wait(self, seconds):
+        for _ in range(round(seconds)):
+            self.context.now += 1
+            self.part.poll("interrupted", "")
+
+    @property
+    def has_gone(self):
+        return bool(parts.wanted(self.context, effects.Departed))
+
+
+def test_the_checkpoint_is_written_although_the_others_need_minutes_for_the_step_under_way():
+    member = ReadyMember()
+    member.wait(4 * STEP_S)
+    assert not member.has_gone and not member.saves
+
+    member.context.plan.reported = None
+    member.wait(10)
+    assert member.saves and parts.mail(member.context, HandingOver) and not member.has_gone
+
+    member.saver.settled = True
+    member.wait(2 * parts.BEAT)
+    assert member.has_gone
+
+
+def test_it_does_not_wait_for_that_step_for_ever():
+    member = ReadyMember()
+    member.wait(PASSES_S + 1)
+    assert member.has_gone
