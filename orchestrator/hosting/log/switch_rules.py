@@ -16,6 +16,7 @@ from orchestrator.hosting.formats.notice import CutStart, Notice
 from orchestrator.hosting.log.changes import CutAnew, SwitchCut
 from orchestrator.hosting.log.state import ClubState, signed_notice
 from orchestrator.ledger.genesis import founding_text
+from orchestrator.trustee.members import FURTHER_MACHINE
 
 OF_A_START = ("checkpoint.resume_", "checkpoint.resumed_", "checkpoint.first_", "checkpoint.held_out")
 """The beginnings of the keys of the only settings that a switch may name."""
@@ -108,9 +109,12 @@ def with_later_cuts(state: ClubState, change: CutAnew) -> tuple[ClubState, Chart
         if charter.has_removed(key, name) or seat.name != name or not seat.person:
             raise ValueError(f"{name} was removed from the club, or has another key there.")
         seats[key] = replace(seat, spans=spans_of(seat.layers.union(layers)))
-    for person in {seat.person for seat in seats.values()}:
-        own = [seat for seat in (*seats.values(), *charter.removed) if seat.person == person]
-        held = frozenset[int]().union(*(seat.layers for seat in own))
+    known = (*seats.values(), *charter.removed)
+    for seat in seats.values():
+        # The request names the group of a new seat, but the lab of its name is the one that runs it.
+        lab = FURTHER_MACHINE.sub("", seat.name)
+        own = [other for other in known if other.person == seat.person or FURTHER_MACHINE.sub("", other.name) == lab]
+        held = frozenset[int]().union(*(other.layers for other in own))
         if not model.layer_shares.allows(held):
             raise ValueError(f"{own[0].name} would have had {model.layer_shares.share(held):.1%} of the model.")
     return replace(state, model=model, later_cuts=change), replace(charter, seats=tuple(sorted(seats.values())))

@@ -14,9 +14,11 @@ from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.settings import as_noticed
+from orchestrator.hosting.log import switch_rules
 from orchestrator.hosting.log.changes import CutAnew, Intention, Model, SwitchCut
 from orchestrator.hosting.log.messages import Hello, post
 from orchestrator.hosting.log.rules import RuleError, changed
+from orchestrator.hosting.switching.cut_text import held_layers
 from orchestrator.hosting.switching.cuts import approved_plan, labs_of
 from sharding.plan.layer_shares import LayerShares
 from tests.orchestrator.hosting.labs import TWO_RANKS, is_ready
@@ -92,6 +94,18 @@ def test_the_log_refuses_what_the_labs_have_not_approved_or_would_exceed_a_share
     for said, change in refusals.items():
         with pytest.raises(RuleError, match=said):
             changed(state, Intention((change,)))
+
+
+def test_a_further_seat_counts_against_its_labs_share_whatever_group_the_request_names(labs, monkeypatch):
+    labs.found(FOUR, *CUTS)
+    state = ClubFolder.at(labs.box("A")).state()
+    model = LayerShares.of(*(getattr(as_noticed(RunConfig(), state.notice), name) for name in ("model", "layout")))
+    state = replace(state, model=Model.of(model))
+    held = held_layers(state)["A"]
+    lacking = sorted(set(range(len(state.model.shares))) - held)[:3]
+    monkeypatch.setattr(switch_rules, "_held", lambda *args: [("ab" * 32, "A-3", lacking)])  # the host would sign it
+    with pytest.raises(RuleError, match="would have had"):
+        changed(state, Intention((CutAnew(state.labs.cuts, {"A-3": "somebody else"}, 0.52, 2, 1.0),)))
 
 
 def test_labs_of_the_last_release_get_cuts_only_by_asking_their_trustees(trained):
