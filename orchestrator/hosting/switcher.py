@@ -25,7 +25,7 @@ from orchestrator.hosting.folder.start import printable, take_over_folder
 from orchestrator.hosting.folder.stored_state import keep_notice, mark_finished, standing_of
 from orchestrator.hosting.folder.version_results import is_last
 from orchestrator.hosting.formats.labs import SignedCut
-from orchestrator.hosting.job_end import NOTHING_LEFT, tell_of_end
+from orchestrator.hosting.job_end import NOTHING_LEFT, WITNESSES, tell_of_end
 from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.switching import rule
 from orchestrator.hosting.switching.cuts import (
@@ -41,7 +41,7 @@ from orchestrator.hosting.switching.cuts import (
 )
 from orchestrator.hosting.switching.progress import Progress, RunNotes
 from orchestrator.hosting.switching.roll_call import RollCall
-from orchestrator.hosting.switching.signing import sign_switch
+from orchestrator.hosting.switching.signing import has_old_folder, sign_switch
 from orchestrator.hosting.switching.status import labs_sentence, store_sentence
 from orchestrator.hosting.switching.tidying import Tidying
 from orchestrator.hosting.system import System
@@ -273,7 +273,8 @@ class SwitchingLab:
             self._say(printable(f"{labs} go on from step {step:,}, with {len(notice.founders)} stages."))
         self._notice = notice
         others = self._calls.present(self._system.clock.wall()).values()
-        if standing.has_finished or any(one.has_finished and one.run == notice.number for one in others):
+        witnesses = sum(one.has_finished and one.run == notice.number for one in others)
+        if standing.has_finished or witnesses >= WITNESSES:
             self._finish()
 
     def _has_last_checkpoint(self) -> bool:
@@ -385,7 +386,15 @@ class SwitchingLab:
         own = replace(own, has_closed=RunNotes.read(self._folder, own.run).has_closed)
         self._show(present)
         present_rule, cut = self._present_rule(own.checkpoint)
-        return present_rule.handle(now, rule.Roll(own, others, cut, self._calls.overdue(OVERDUE_S, now)))
+        roll = rule.Roll(
+            own,
+            others,
+            cut,
+            overdue=self._calls.overdue(OVERDUE_S, now),
+            silent_s=self._calls.silent_s(now),
+            has_old_folder=not self._is_running and has_old_folder(self._folder, self._notice),
+        )
+        return present_rule.handle(now, roll)
 
     def _show(self, present: set[str]) -> None:
         labs = {FURTHER_MACHINE.sub("", seat.name) for seat in self._charters()[-1].seats}

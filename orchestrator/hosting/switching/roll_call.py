@@ -78,7 +78,7 @@ class RollCall:
         self._heard: dict[str, _Heard] = {}
         with contextlib.suppress(OSError, ValueError):
             stored = _HEARD.validate_json((folder / LAST_HEARD).read_bytes())
-            self._heard = {lab: heard for lab, heard in stored.items() if abs(now - heard.at) < ABSENT_S}
+            self._heard = {lab: heard for lab, heard in stored.items() if heard.at < now + ABSENT_S}
 
     def call(
         self, now: float, own: Presence, addresses: Sequence[str], labs: Mapping[str, str], *, is_leaving: bool = False
@@ -134,6 +134,17 @@ class RollCall:
     def overdue(self, within_s: float, now: float) -> set[str]:
         """Return the labs that have not been heard lately, or not by this command."""
         return {lab for lab, heard in self._heard.items() if lab not in self._fresh or heard.at < now - within_s}
+
+    def silent_s(self, now: float) -> dict[str, float]:
+        """Return the time since the last word of each lab whose participants ran then, unless that was a goodbye."""
+        silent = {}
+        for lab, heard in self._heard.items():
+            word = heard.word
+            if word.presence.is_running and not word.is_leaving:
+                # A word that has waited at another lab is at most as old as the one that it quotes.
+                said_at = heard.at if heard.is_live else word.quotes.get(self._folder.name, -math.inf)
+                silent[lab] = abs(now - said_at)
+        return silent
 
     def remember(self) -> None:
         """Store who is present for this lab's next command. Without the file, that only listens for longer."""

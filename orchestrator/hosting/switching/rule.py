@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from orchestrator.telemetry.incidents.incident import names
 
 BEAT_S = 3.0
 """The time between two calls with which a lab says that it is present."""
 ABSENT_S = 45.0
-"""A lab that has been silent for this long is absent. Its command is silent while it starts again for the next run."""
+"""A lab that has been silent for this long is absent."""
 SETTLE_S = 4 * BEAT_S
 """A command listens for this long before it takes the silence of a lab for its absence."""
 RETRY_SWITCHES = 10
@@ -71,6 +71,11 @@ class Roll:
     """The number of the cut of the run that `own` names."""
     overdue: Collection[str] = ()
     """The labs that have missed their last calls. They may have gone without a word, so no run begins with them."""
+    silent_s: Mapping[str, float] = field(default_factory=dict)
+    """How long each lab has been silent whose last word came from its run, and was no goodbye. Its command may be
+    starting again for the next run."""
+    has_old_folder: bool = False
+    """Whether this lab may have taken part in a later run, and forgotten that because its folder was restored."""
 
 
 @dataclass(frozen=True)
@@ -124,7 +129,7 @@ class SwitchRule:
     Two cuts never train at once. A run needs every one of its labs, and nobody returns `Switch` before one of them has
     closed it: a lab of the run does so itself, after its participants have ended, and any other one waits for that
     word. The log then orders only one of the switches. Steps are given up only after `lost_wait_s`, or if another lab
-    has closed the run already.
+    has closed the run already. A lab that may have forgotten a switch starts no run.
 
     Args:
         me: the name of this lab.
@@ -187,6 +192,8 @@ class SwitchRule:
             return self._switch(roll, better, checkpoint, present) if is_at_rest else []
         if self._me not in labs:
             return [] if better is not None and self._me in self._cuts[better].labs else [self._left_out(labs)]
+        if roll.has_old_folder:  # the labs that are present may all have missed that switch
+            return [Wait("its folder may be older than a switch, so it waits for a further lab's copy of the log")]
         # The others may still be handing over, or catching up with the log.
         return [Start()] if labs <= informed.keys() and not labs.intersection(roll.overdue) else []
 
@@ -203,7 +210,7 @@ class SwitchRule:
         if best is None or checkpoint is None or len(present) < self._quorum:
             return [Wait(self._lack(present))]
         unsaved = _unsaved_steps(informed)
-        left_s = self._lost_wait_s - max(one.waited_s for one in informed.values())
+        left_s = self._lost_wait_s - _waited_s(informed)
         if unsaved and left_s > 0 and not is_closed:
             steps = f"{unsaved:,} {'step' if unsaved == 1 else 'steps'}"
             limit = f"The others go on without it once they have waited {self._lost_wait_s:,.0f} s"
@@ -212,6 +219,9 @@ class SwitchRule:
             return [HandOver(f"the labs go on without {names(absent)}" if absent else "another lab has closed it")]
         if any(one.is_running for one in informed.values()):
             return []  # their last word may name a newer checkpoint
+        # Leaving a slow lab out would cost a further switch, for which the next slow one would be left out.
+        if any(roll.silent_s.get(lab, math.inf) < ABSENT_S + self._switch_s for lab in absent):
+            return []
         return self._switch(roll, best, checkpoint, present)
 
     def _switch(self, roll: Roll, cut: int, checkpoint: Saved, present: Mapping[str, Presence]) -> list[Effect]:
@@ -262,6 +272,11 @@ def _newest(informed: Mapping[str, Presence]) -> Saved | None:
     """Return the newest checkpoint. A lab that has missed a rollback may name one that the run has given up."""
     timeline = max(one.timeline for one in informed.values())
     return max(filter(None, (one.checkpoint for one in informed.values() if one.timeline == timeline)), default=None)
+
+
+def _waited_s(informed: Mapping[str, Presence]) -> float:
+    """Return how long the run has lacked a lab at its newest step. A lab outside it may tell of an earlier pause."""
+    return max((one.timeline, one.step, one.waited_s) for one in informed.values())[2]
 
 
 def _unsaved_steps(informed: Mapping[str, Presence]) -> int:

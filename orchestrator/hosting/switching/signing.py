@@ -10,16 +10,19 @@ from pathlib import Path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.settings import as_noticed
-from orchestrator.hosting.formats.notice import write_founders
+from orchestrator.hosting.formats.notice import Notice, write_founders
 from orchestrator.hosting.log.changes import Intention, SwitchCut, Word
 from orchestrator.hosting.log.club_log import ClubLog
+from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.log.switch_rules import OF_A_START
+from orchestrator.hosting.log.voter_file import VoterFile
 from orchestrator.hosting.switching.carried import steered_start
 from orchestrator.hosting.switching.progress import RunNotes
 from orchestrator.hosting.switching.rule import Saved, Switch
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import shared_settings_of
+from orchestrator.trustee.key_folder import local_keys
 
 
 def sign_switch(club: ClubFolder, state: ClubState, switch: Switch) -> None:
@@ -34,6 +37,25 @@ def sign_switch(club: ClubFolder, state: ClubState, switch: Switch) -> None:
         replace(notes, has_closed=True).write(club.folder)
     change = SwitchCut(switch.cut, json.dumps(settings, sort_keys=True), switch.checkpoint.changes)
     ClubLog(club.folder, state).answer(Intention((change,), after=state.entry), Word.AGREES)
+
+
+def has_old_folder(folder: Path, notice: Notice) -> bool:
+    """Whether a lab may have voted for entries of the log that its folder lacks. Raises OSError.
+
+    Its votes lie beside its trustee key. If they were restored too, only the other voters can tell.
+    """
+    head = stored_head(folder)
+    charters = head.state.charters if head else notice.charters
+    for key in local_keys(folder):
+        if key.key.public not in charters[-1].trustee_keys:
+            continue
+        record = VoterFile(key.path).read(charters[0].digest)
+        if record.number > (head.state.entry if head else 0) + 1:
+            return True
+        # Before the first entry, nobody answers a voter that recovers.
+        if head is not None and record.is_recovering and not record.votes_from:
+            return True
+    return False
 
 
 def _start_settings(state: ClubState, url: str, saved: Saved) -> dict[str, object]:

@@ -34,10 +34,10 @@ SWITCH_S = 100.0
 LOST_WAIT_S = 600.0
 
 
-def effects(present, cut=0, me="A", overdue=()):
+def effects(present, cut=0, me="A", overdue=(), **known):
     """Return what a lab does that has listened for long enough."""
     rule = SwitchRule(me, CUTS, 3, SWITCH_S, LOST_WAIT_S)
-    roll = Roll(present[me], {lab: one for lab, one in present.items() if lab != me}, cut, overdue)
+    roll = Roll(present[me], {lab: one for lab, one in present.items() if lab != me}, cut, overdue, **known)
     rule.handle(0.0, roll)
     return rule.handle(SETTLE_S, roll)
 
@@ -65,6 +65,24 @@ def test_unsaved_steps_are_given_up_only_after_the_wait():
     (wait,) = effects(present)
     assert "waiting for D, which has 4 steps that no checkpoint has" in wait.reason
     assert effects(present | {"C": replace(present["C"], waited_s=LOST_WAIT_S)}) == [Switch(WITHOUT_D, SAVED, 2, 4)]
+
+
+def test_the_wait_for_a_killed_lab_is_not_cut_short_by_a_lab_that_remembers_an_earlier_pause():
+    present = dict.fromkeys("AB", replace(RESTING, step=14, waited_s=1.0))
+    present["D"] = replace(RESTING, waited_s=10 * LOST_WAIT_S)
+    (wait,) = effects(present, WITHOUT_D)
+    assert isinstance(wait, Wait)
+
+
+def test_a_lab_that_falls_silent_in_its_run_has_the_time_of_a_switch_to_start_again():
+    present = dict.fromkeys("ABC", RESTING)
+    assert effects(present, silent_s={"D": ABSENT_S + SWITCH_S - 1}) == []
+    assert effects(present, silent_s={"D": ABSENT_S + SWITCH_S}) == [Switch(WITHOUT_D, SAVED, 2, 0)]
+
+
+def test_a_lab_that_may_have_forgotten_a_switch_starts_no_run():
+    (wait,) = effects(dict.fromkeys("ABC", RESTING), WITHOUT_D, has_old_folder=True)
+    assert "its folder may be older than a switch" in wait.reason
 
 
 def test_a_lab_outside_the_run_signs_only_after_one_of_the_run_has_closed_it():
@@ -117,11 +135,11 @@ class Callers:
         greeter = SimpleNamespace(identity=self.keys[lab])
         self.calls[lab] = RollCall(self.folder / lab, greeter, self.relay, self.clock(lab))
 
-    def beat(self, labs, times=3):
+    def beat(self, labs, times=3, word=RESTING, **flags):
         for lab in labs * times:
             self.now += 1
             others = {key.peer_id: name for name, key in self.keys.items() if name != lab}
-            assert self.calls[lab].call(self.clock(lab), RESTING, ["relay"], others) == ["relay"]
+            assert self.calls[lab].call(self.clock(lab), word, ["relay"], others, **flags) == ["relay"]
 
     def present(self, lab):
         return sorted(self.calls[lab].present(self.clock(lab)))
@@ -133,6 +151,19 @@ def test_labs_hear_each_other_also_at_the_one_that_answers_and_miss_a_silent_one
     assert [callers.present(lab) for lab in "ABC"] == [["B", "C"], ["A", "C"], ["A", "B"]]
     callers.beat("AB", times=round(ABSENT_S))
     assert callers.present("A") == ["B"]
+
+
+def test_a_command_that_has_started_again_knows_who_else_may_be_doing_so(tmp_path):
+    callers = Callers(tmp_path)
+    running = replace(RESTING, is_running=True)
+    callers.beat("ABC", word=running)
+    callers.beat("C", times=1, word=running, is_leaving=True)
+    callers.beat("A", times=1, word=running)
+    callers.calls["A"].remember()
+    callers.now += 2 * ABSENT_S
+    callers.start("A")
+    assert callers.present("A") == []
+    assert callers.calls["A"].silent_s(callers.clock("A")) == {"B": 2 * ABSENT_S}
 
 
 def test_two_old_words_that_different_labs_have_kept_are_no_sign_of_life(tmp_path):

@@ -1,0 +1,84 @@
+"""Labs with a cut for each majority meet slow machines, old folders and false words, in virtual time."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from orchestrator.hosting.switching.progress import Progress
+from orchestrator.hosting.switching.rule import ABSENT_S
+from orchestrator.simulation.life.labs.jobs import JobState
+from orchestrator.simulation.life.labs.story import NAMES, Lab
+from orchestrator.simulation.life.world import LifeWorld
+from tests.integration.switching.player import Player
+from tests.integration.switching.story import SLOW, Story, Strike
+
+pytestmark = pytest.mark.slow
+
+
+def test_labs_whose_commands_are_slow_to_start_again_are_not_left_out_in_turn(monkeypatch):
+    with LifeWorld(1) as world:
+        player = Player(world, Story(1, (Strike("south", 5),), steps=200))
+        ended = world.system.ended
+
+        def ended_slowly(folder, end, console, *, restarts):
+            if restarts and folder.name in ("east", "west") and len(player.trained) == 2:
+                world.system.clock.sleep(ABSENT_S + (45 if folder.name == "west" else 20))
+            return ended(folder, end, console, restarts=restarts)
+
+        monkeypatch.setattr(world.system, "ended", ended_slowly)
+        player.begin()
+        player.play_until(lambda: len(player.trained) == 3)
+    assert [len(labs) for labs, _ in player.trained] == [4, 3, 4]
+
+
+def test_a_lab_with_an_old_folder_does_not_go_on_with_the_labs_that_have_missed_a_switch():
+    labs = tuple(Lab(name, ranks=2, speed=SLOW) for name in NAMES[:3])
+    north, east, south = NAMES[:3]
+    with LifeWorld(2) as world:
+        player = Player(world, Story(2, (Strike(south, 3, away_s=math.inf),), labs, steps=200))
+        player.begin()
+        player.play_until(lambda: len(player.trained) == 2)
+        player.leave(east)
+        player.leave(north)
+        machine = world.machines[north]
+        shutil.copytree(machine.folder, machine.disk / "copy", symlinks=True)
+        earlier = machine.notice.number
+
+        for lab in (north, south):
+            player.jobs[lab].submit_again(0.0)
+        player.play_until(lambda: len(player.trained) == 3)
+        player.leave(south)
+        player.leave(north)
+        shutil.rmtree(machine.folder)
+        shutil.copytree(machine.disk / "copy", machine.folder, symlinks=True)
+
+        for lab in (north, east):
+            player.jobs[lab].submit_again(0.0)
+        until = world.now + 60
+        player.play_until(lambda: world.now > until or machine.runtime is not None)
+        assert machine.notice.number == earlier
+        assert machine.runtime is None
+        assert "older" in player.jobs[north].awaited
+
+        player.jobs[south].submit_again(0.0)
+        step = player.step
+        player.play_until(lambda: player.step > step + 1)
+
+
+def test_one_lab_cannot_tell_the_others_that_the_training_is_over(monkeypatch):
+    presence = Progress.presence
+
+    def false_presence(self, *args, **kwargs):
+        return replace(presence(self, *args, **kwargs), has_finished=self._folder.name == "west")
+
+    monkeypatch.setattr(Progress, "presence", false_presence)
+    with LifeWorld(3) as world:
+        player = Player(world, Story(3))
+        player.begin()
+        player.play_until(lambda: player.step >= 1 or player.is_finished)
+        assert not player.is_finished
+        assert {job.state for job in player.jobs.values()} == {JobState.RUNNING}
