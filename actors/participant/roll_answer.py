@@ -9,8 +9,11 @@ PRESENT = b"present\n"
 """The mark that begins a lab's word, and the answer with one word on each line."""
 WORDS = "present.labs"
 """A folder in a `joined_folder`, with the newest word of each member that has called there."""
-MAX_WORD_BYTES = 2048
+MAX_WORD_BYTES = 48 << 10
+"""A word usually has less than 1 KB, but it lists the rollbacks of its run. A lab whose word is dropped is absent."""
 MAX_WORDS = 128
+MAX_ANSWER_BYTES = 8 * MAX_WORD_BYTES
+"""Enough for the words of eight labs, and less than a frame."""
 
 
 def roll_answer(folder: Path, peer_id: str, request: bytes) -> bytes:
@@ -24,7 +27,10 @@ def roll_answer(folder: Path, peer_id: str, request: bytes) -> bytes:
             draft.write_bytes(word)
             draft.replace(words / peer_id)
     found = []
+    room = MAX_ANSWER_BYTES
     for path in sorted(words.glob("[0-9a-f]*"))[:MAX_WORDS]:
         with contextlib.suppress(OSError):
-            found.append(path.read_bytes())
+            if len(stored := path.read_bytes()) <= room:
+                room -= len(stored)
+                found.append(stored)
     return PRESENT + b"\n".join(found)

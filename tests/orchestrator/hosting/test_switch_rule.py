@@ -8,7 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.participant.roll_answer import roll_answer
+from actors.participant.roll_answer import MAX_WORD_BYTES, PRESENT, roll_answer
+from actors.steps.consensus.timeline import MAX_ROLLBACKS
+from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.security.identity import Identity
 from orchestrator.hosting.network.asking import Network, OwnPortError
 from orchestrator.hosting.switching.roll_call import RollCall
@@ -164,6 +166,19 @@ def test_a_command_that_has_started_again_knows_who_else_may_be_doing_so(tmp_pat
     callers.start("A")
     assert callers.present("A") == []
     assert callers.calls["A"].silent_s(callers.clock("A")) == {"B": 2 * ABSENT_S}
+
+
+def test_a_lab_is_heard_after_as_many_rollbacks_as_a_run_can_have(tmp_path):
+    callers = Callers(tmp_path)
+    saved = replace(SAVED, rollbacks=(9_999_999,) * MAX_ROLLBACKS, skips=((9_999_999, 9_999_999),) * 100)
+    callers.beat("ABC", word=replace(RESTING, checkpoint=saved))
+    assert callers.present("A") == ["B", "C"]
+
+
+def test_the_longest_words_of_eight_labs_fit_into_an_answer_and_more_are_left_out(tmp_path):
+    for peer in range(20):
+        answer = roll_answer(tmp_path, f"{peer:064x}", PRESENT + b"x" * MAX_WORD_BYTES)
+    assert 8 * MAX_WORD_BYTES < len(answer) < MAX_FRAME
 
 
 def test_two_old_words_that_different_labs_have_kept_are_no_sign_of_life(tmp_path):
