@@ -91,7 +91,9 @@ def stored_status(run_id: str, via: str = "") -> StoredStatus | None:
     elif join.why_waiting:
         phase = "waiting"
     advice = []
-    if standing.is_unconfirmed:
+    if standing.is_removed:
+        advice.append(f"The trustees have removed {club.folder.name} from the club. Its credit stays.")
+    elif standing.is_unconfirmed:
         advice.append(f"This lab has yet to approve the run: see `tessera join --approve {club.notice.run_id}`.")
     elif is_over:
         advice.append("The training has finished.")
@@ -108,7 +110,7 @@ def stored_status(run_id: str, via: str = "") -> StoredStatus | None:
         note.step or 0,
         note.total_steps,
         note.loss,
-        "" if is_over else (join and join.why_waiting) or note.waiting,
+        "" if is_over or standing.is_removed else (join and join.why_waiting) or note.waiting,
         str(page) if note.report and page.exists() else note.report,
         "" if join is None else str(join.elsewhere or "this machine"),
         join.why_waiting if join else "",

@@ -25,6 +25,7 @@ NOTHING_LEFT = (
     "The training has finished, so this job has nothing left to do. For 1,000 further steps, the host submits its job "
     "with `host --continue train.steps=1000`, and the other labs theirs with `join --continue`."
 )
+REMOVED_JOB = "The trustees have removed this member from the club, so this job has nothing left to do."
 WITNESSES = 2
 """So many other labs have to report the end, since no member may end a run alone."""
 _CONTINUES = "continues.lock"

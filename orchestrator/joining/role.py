@@ -27,7 +27,7 @@ class RunEnded:
 
 
 class NothingToDoError(Exception):
-    """The training has finished while this machine waited for a part in it. The message is a sentence for people."""
+    """The training has finished, or goes on without this machine for good. The message is a sentence for people."""
 
 
 class StartOverError(Exception):

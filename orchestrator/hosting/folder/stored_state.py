@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from actors.interface.spec import STATES
+from actors.keeping.listing import LEAVING
 from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
 from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, has_begun
 from actors.participant.storage.state_dir import KEPT, NOTICE
@@ -71,6 +72,8 @@ class StoredState:
     """Whether the host has given up the start of the notice's run."""
     is_removed: bool = False
     """Whether the club has removed this machine."""
+    is_leaving: bool = False
+    """Whether `tessera leave --for-good` hands over what this machine keeps."""
     outdated: tuple[str, ...] = ()
     """The members whose release may lack the log. Only the host needs them."""
     revoked: tuple[str, ...] = ()
@@ -133,6 +136,7 @@ def standing_of(folder: Path, participant: Path, notice: Notice | None) -> Store
         is_removed = state.charter.has_removed(Identity.load_or_create(participant).peer_id, participant.name)
         unprepared = b"" if is_prepared else state.run.encode()
         known = replace(known, amended=state.charters, entry=state.entry, unprepared=unprepared, is_removed=is_removed)
+        known = replace(known, is_leaving=(folder / KEPT / LEAVING).exists())
     else:
         signed = signed_charters(Store.open(str(folder / KEPT)), notice.run_id)
         known = replace(known, amended=followed(notice.charters, signed))

@@ -195,7 +195,10 @@ class Refuse:
 
 @dataclass(frozen=True)
 class EndJob:
-    """End a scheduler's job with success. The training is over, and the job would only keep its cards."""
+    """End a scheduler's job with success. It has no further part in the training, and would only keep its cards."""
+
+    is_removed: bool = False
+    """Whether the club has removed this machine. Otherwise the training is over."""
 
 
 @dataclass(frozen=True)

@@ -215,7 +215,7 @@ class GuestLife:
         own = self._standing.notice
         newest = self._newest(answers)
         if self._standing.is_removed:
-            return [life.Wait(REMOVED)]
+            return self._after_removal()
         if newest is not None and newest.notice.founders:
             is_of_labs = self._standing.has_approved or newest.notice.is_founded_in_advance
             self._standing = StoredState(newest.notice)
@@ -257,6 +257,13 @@ class GuestLife:
                 return [life.Wait(f"the model is trained, and {own.host} has yet to begin serving it{otherwise}")]
         prepared = [life.Keep(own, self._standing.unprepared)] if self._standing.unprepared else []
         return [*prepared, *self._run(now, own, same)]
+
+    def _after_removal(self) -> list[life.Effect]:
+        """A job gives its nodes back, unless `tessera leave --for-good` still needs it and ends it later."""
+        if not self._is_job or self._standing.is_leaving:
+            return [life.Wait(REMOVED)]
+        self.state = State.ENDED
+        return [life.EndJob(is_removed=True)]
 
     def _after_end(self, now: float, own: Notice) -> list[life.Effect]:
         """Nobody is in the training that has ended, so a job waits for the next one or gives its nodes back."""

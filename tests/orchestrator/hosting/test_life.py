@@ -15,7 +15,15 @@ from orchestrator.hosting.formats.notice import Fallback, Notice
 from orchestrator.hosting.formats.versions import Phase, Version, VersionState
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.goals import Goal, HostRequest, Refusal, Resume, next_goal
-from orchestrator.hosting.life.guest_life import FOLLOWS, REPORT_S, SLOW_WATCH_S, UNFINISHED_S, WATCH_S, GuestLife
+from orchestrator.hosting.life.guest_life import (
+    FOLLOWS,
+    REMOVED,
+    REPORT_S,
+    SLOW_WATCH_S,
+    UNFINISHED_S,
+    WATCH_S,
+    GuestLife,
+)
 from orchestrator.hosting.life.host_life import INSPECT_S, RETURN_S, SILENT_S, TELL_S, HostLife
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.participants.invitations import RunData
@@ -178,6 +186,16 @@ def test_a_guest_applies_and_then_starts_with_the_founded_notice():
     assert kinds(machine.handle(0, draft)) == [life.Wait]
     machine.handle(1, life.Tick())
     assert kinds(machine.handle(1, answer(TRAINS_1))) == [life.Keep, life.StartRun]
+
+
+@pytest.mark.parametrize(
+    ("is_job", "is_leaving", "effect"),
+    [(True, False, life.EndJob(is_removed=True)), (True, True, life.Wait(REMOVED)), (False, False, life.Wait(REMOVED))],
+)
+def test_the_job_of_a_removed_guest_ends_unless_it_still_hands_over(is_job, is_leaving, effect):
+    machine = GuestLife(is_job=is_job)
+    machine.handle(0, life.Inspected(begun(TRAINS_1, is_removed=True, is_leaving=is_leaving)))
+    assert machine.handle(0, life.Answered(())) == [effect]
 
 
 def test_a_guest_starts_from_her_own_notice_while_nobody_is_on():
