@@ -49,7 +49,7 @@ from orchestrator.joining.background import Waiting
 from orchestrator.joining.clock import logging_failures
 from orchestrator.joining.role import NothingToDoError, Role, RunEnded, StartOverError
 from orchestrator.joining.state_disk import place_state
-from orchestrator.telemetry.incidents.incident import names
+from orchestrator.telemetry.incidents.incident import all_names, names
 from orchestrator.trustee.members import FURTHER_MACHINE
 from sharding.config import LayoutConfig
 
@@ -268,7 +268,7 @@ class SwitchingLab:
             delete_earlier_snapshots(folder)
             keep_notice(folder, folder / folder.name, notice, standing.unprepared)
         if notice.run != self._notice.run:
-            labs = names(sorted(labs_of(notice)))
+            labs = all_names(sorted(labs_of(notice)))
             step = notice.settings.get("checkpoint.resume_commit", 0)
             self._say(printable(f"{labs} go on from step {step:,}, with {len(notice.founders)} stages."))
         self._notice = notice

@@ -24,6 +24,7 @@ from orchestrator.planning.majorities.switch_times import AGREEING_S, CutState
 from orchestrator.planning.offers import DeclaredOffer
 from orchestrator.planning.run_plan import TOLERANCE
 from orchestrator.telemetry.format.text import share
+from orchestrator.telemetry.incidents.incident import all_names
 from sharding.plan.layer_shares import LayerShares, stage_layers
 
 MOST_LABS = 8
@@ -138,8 +139,10 @@ def share_lines(cuts: MajorityCuts) -> Iterator[str]:
         return
     labs = len(cuts.shares)
     majorities = sum(math.comb(labs, size) for size in range(majority_of(labs), labs + 1))
-    example = ", ".join(lab for lab in cuts.shares if lab in max(cuts.without_cut, key=len))
-    text = f"{len(cuts.without_cut)} of the {majorities} majorities of the labs cannot train, such as {example}."
+    example = all_names([lab for lab in cuts.shares if lab in max(cuts.without_cut, key=len)])
+    text = (
+        f"{len(cuts.without_cut)} of the {majorities} majorities of the labs cannot train, such as that of {example}."
+    )
     if cuts.needed_limit is None:
         yield f"{text} No higher layout.max_model_share below 1 gives all of them a cut that fits their machines."
     else:

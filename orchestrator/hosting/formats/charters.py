@@ -12,7 +12,7 @@ from checkpoint.admissions import admitted_entries
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import key_name
 from checkpoint.sealing.charter import Charter
-from orchestrator.telemetry.incidents.incident import names
+from orchestrator.telemetry.incidents.incident import all_names
 
 
 def charter_settings(charters: Sequence[Charter]) -> dict[str, Any]:
@@ -97,10 +97,10 @@ def change_lines(charters: Sequence[Charter], proposal: Charter) -> Iterator[str
         yield f"The model then opens with {new_keys}. Before, it needed {old}."
     gone = [one.name for one in before.seats if proposal.seat(one.key) is None]
     if gone := gone or [one.name for one in proposal.removed if one not in before.removed]:
-        yield f"{names(gone)} can get no trained weights any more."
+        yield f"{all_names(gone)} can get no trained weights any more."
     if proposal.admission != before.admission:
         yield f"Newcomers are admitted by {'the trustees' if proposal.admission == 'trustees' else 'the host alone'}."
     if (proposal.host, proposal.owner, proposal.authority) != (before.host, before.owner, before.authority):
         yield f"{proposal.host} becomes the host in place of {before.host}, at {', '.join(proposal.contacts)}."
     if new := [one.name for one in proposal.seats if one not in before.seats]:
-        yield f"{names(new)} can get trained weights of {'their stages' if new[1:] else 'a stage'}."
+        yield f"{all_names(new)} can get trained weights of {'their stages' if new[1:] else 'a stage'}."

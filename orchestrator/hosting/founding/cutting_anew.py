@@ -19,6 +19,7 @@ from orchestrator.hosting.folder.stored_state import standing_of
 from orchestrator.hosting.formats.labs import SignedCut
 from orchestrator.hosting.founding.declarations import Declaration, Lab, lab_of, read_labs, write_for_mail
 from orchestrator.hosting.founding.hosting import (
+    OWN_CORPUS,
     TICKET_S,
     check_names,
     checked_declaration,
@@ -36,7 +37,7 @@ from orchestrator.hosting.switching.cuts import can_load, labs_of
 from orchestrator.hosting.switching.progress import Progress
 from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.majority_cuts import share_lines
-from orchestrator.telemetry.incidents.incident import names
+from orchestrator.telemetry.incidents.incident import all_names
 
 _LEVEL = 17
 _RELEASE = "0.12.0"
@@ -68,6 +69,8 @@ class CuttingAnew:
         """
         state = self._checked_state()
         limit = state.model.limit if limit is None else limit
+        if limit < state.model.limit:
+            raise ConfigError(f"layout.max_model_share can only rise, since a lab may have held {state.model.limit:g}.")
         config = as_noticed(self.config, state.notice)
         config = replace(config, layout=replace(config.layout, majority_cuts=True, max_model_share=limit))
         labs = self._checked_labs(sites, state)
@@ -76,6 +79,7 @@ class CuttingAnew:
         listed = [lab.site.name for lab in labs]
         for declaration, signed in [checked_declaration(self.training, listed, path) for path in declarations]:
             write_for_mail(stored_declaration(self.training, declaration.site.name), signed)
+            self.say(f"The declaration of {declaration.site.name} is stored.")
         paths = {lab.site.name: stored_declaration(self.training, lab.site.name) for lab in labs}
         if missing := [lab for lab in labs if not paths[lab.site.name].exists()]:
             self._invite(missing, config, sites, round(now + TICKET_S))
@@ -106,13 +110,12 @@ class CuttingAnew:
         if person_group(self.training.name) not in people:
             raise ConfigError(f"{sites} lacks {self.training.name}. The host stays in the club, also without a job.")
         if removed := sorted({people[seat.person] for seat in state.charter.removed if seat.person in people}):
-            raise ConfigError(f"The trustees have removed {names(removed)}, which {sites} still lists.")
+            raise ConfigError(f"The trustees have removed {all_names(removed)}, which {sites} still lists.")
         labs.sort(key=lambda lab: person_group(lab.site.name) != person_group(self.training.name))  # as founders are
         outdated = Governance(self.club).log.outdated(_LEVEL)
         if outdated := [name for name in outdated if name == lab_of(name) and person_group(name) in people]:
-            raise ConfigError(
-                f"No job of {names(outdated)} has been seen with Tessera {_RELEASE} or later, which --cut-anew needs."
-            )
+            release = f"Tessera {_RELEASE} or later"
+            raise ConfigError(f"No job of {all_names(outdated)} has been seen with {release}, which --cut-anew needs.")
         return labs
 
     def _invite(self, labs: Sequence[Lab], config: RunConfig, sites: str, use_by: int) -> None:
@@ -121,8 +124,9 @@ class CuttingAnew:
             tickets = (replace(ticket, is_late=False) for ticket in lab_tickets(self.training, lab, use_by, config))
             with atomic_write(path) as file:
                 file.write("".join(f"{ticket.encode()}\n" for ticket in tickets).encode())
-            self.say(f"Send {path} to {lab.site.name}, like a password. It then runs:")
+            self.say(f"Unless {lab.site.name} has tickets, send it {path}, like a password, and {sites}. It then runs:")
             self.say(f"tessera join --ticket-file {path.name} --sites {shlex.quote(Path(sites).name)}")
+        self.say(OWN_CORPUS)
         awaited = " ".join(f"{lab.site.name}.declaration" for lab in labs)
         self.say(f"When the declarations have come, repeat this command with: --cut-anew {awaited}")
 
@@ -138,6 +142,8 @@ class CuttingAnew:
         self._check_loadable(cuts, state)
         if planned.without_cut:
             self.say(list(share_lines(planned))[-1])
+            if planned.needed_limit is not None:
+                self.say("To ask for that instead, repeat this command with that setting.")
         needed = frozenset[str]().union(*map(labs_of, cuts))
         people = {one.name: person_group(lab_of(one.name)) for cut in cuts for one in cut.founders}
         members = {lab_of(seat.name): seat.person for seat in state.charter.seats}
@@ -179,5 +185,6 @@ class CuttingAnew:
         if new := [lab.site.name for lab in declared if log.AddTrustee(lab.trustee) in changes]:
             path = self.out / f"{self.training.run_id}.founding"
             write_for_mail(path, invitation(self.club.folder, intention))
-            self.say(f"Send {path} to {names(new)}, which runs `tessera join --approve {path.name}`.")
+            self.say(f"Send {path} to {all_names(new)}. A new lab approves it with:")
+            self.say(f"tessera join --approve {path.name}")
         return intention

@@ -59,6 +59,7 @@ from orchestrator.trustee.key_folder import OWNER, KeyFolder
 
 INVITED = "invited.txt"
 """The file in the folder `DECLARED` that has the name of each lab on a line, the host's first."""
+OWN_CORPUS = "To name its own copy of the corpus, a lab adds data.source= and the path of that copy to this command."
 TICKET_S = 90 * 86400
 """The time that a lab has to declare itself."""
 OF_A_LAB = ("local.", "limits.", "mesh.proxy", "data.source", "data.mix", "data.validation", "data.tokenizer")
@@ -126,7 +127,7 @@ def invite_labs(
             file.write("\n".join(lab.site.name for lab in (own, *others)).encode())
     say(f"Send each lab its own file, like a password: {', '.join(map(str, written))}. It then runs, for example:")
     say(f"tessera join --ticket-file {written[0].name} --sites {shlex.quote(Path(sites).name)}")
-    say("To name its own copy of the corpus, a lab adds data.source= and the path of that copy to this command.")
+    say(OWN_CORPUS)
     for relay in training.relays:
         say(f"Before the first job, start this at {relay}, and keep it running:\n{relay_line(training, relay)}")
     return written

@@ -18,6 +18,7 @@ from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.log.changes import AddTrustee, Intention
 from orchestrator.hosting.log.head import FILE, Head, proven_head, stored_head
 from orchestrator.hosting.log.rules import changed
+from orchestrator.hosting.log.switch_rules import OF_A_START
 from orchestrator.hosting.people.governance import request_lines
 from orchestrator.hosting.switching.cuts import AWAITS_CUTS
 from orchestrator.run.local.join_lock import only_join
@@ -31,6 +32,8 @@ class _Mailed:
 
 
 _MAILED = TypeAdapter(_Mailed)
+_OF_THE_PRESENT_CUT = (*OF_A_START, "checkpoint.threshold", "layout.layers_per_stage", "layout.stages")
+"""The beginnings of the keys of settings that each switch replaces, so that a new lab never trains with these."""
 
 
 def invitation(folder: Path, request: Intention) -> bytes:
@@ -83,7 +86,11 @@ class Invitation:
 
     def lines(self) -> Iterator[str]:
         """Yield what the lab agrees to. The last line has the code."""
-        yield from training_lines(self.notice)
+        present = self.notice.settings
+        settings = {key: value for key, value in present.items() if not key.startswith(_OF_THE_PRESENT_CUT)}
+        if (cuts := changed(self.head.state, self.request).later_cuts) is not None:
+            settings |= cuts.settings
+        yield from training_lines(replace(self.notice, settings=settings))
         yield from request_lines(self.head.state, self.request)
         yield f"Ask the other labs whether the code of this request is {self.request.code}."
 

@@ -9,18 +9,18 @@ from pathlib import Path
 from actors.participant.storage.state_dir import joined_folders
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.telemetry.incidents.incident import names
+from orchestrator.telemetry.incidents.incident import all_names
 
 _FILE = "switching.status"
 
 
 def labs_sentence(training: Collection[str], present: Collection[str], labs: Collection[str]) -> str:
     """Return which labs have the present cut, and why each other one has no part in it."""
-    sentences = [f"The present cut has {names(sorted(training))}."]
+    sentences = [f"The present cut has {all_names(sorted(training))}."]
     if absent := sorted(set(labs).difference(present)):
-        sentences.append(f"No job of {names(absent)} answers.")
+        sentences.append(f"No job of {all_names(absent)} answers.")
     if waiting := sorted(set(labs).intersection(present).difference(training)):
-        sentences.append(f"The labs take {names(waiting)} in as soon as a cut with more labs pays.")
+        sentences.append(f"The labs take {all_names(waiting)} in as soon as a cut with more labs pays.")
     return " ".join(sentences)
 
 

@@ -94,4 +94,11 @@ def names(members: Sequence[str]) -> str:
     more = len(members) - MAX_NAMES
     if more > 0:
         return f"{', '.join(shown)} and {more} other{'s' if more > 1 else ''}"
-    return " and ".join([", ".join(shown[:-1]), shown[-1]]) if len(shown) > 1 else "".join(shown)
+    return all_names(shown)
+
+
+def all_names(members: Sequence[str]) -> str:
+    """Return names in a sentence, however many they are: `ann, ben and cy`."""
+    if len(members) < 2:
+        return "".join(members)
+    return f"{', '.join(members[:-1])} and {members[-1]}"
