@@ -431,6 +431,7 @@ class SwitchingLab:
                 plan.switch_s,
                 wait_s,
                 -math.inf if notes.handed_over_at is None else notes.handed_over_at,
+                notice.settings.get("checkpoint.resume_commit") or 0,
             )
             self._rule = inputs, made, cut
         return self._rule[1:]

@@ -204,6 +204,8 @@ class SwitchCut:
     """Those that name the checkpoint and the next timeline, as JSON."""
     applied_settings: int = 0
     """How many agreed changes of settings the closed run has settled. The next one begins with them."""
+    rollbacks: tuple[int, ...] = ()
+    """The commit to which each rollback of the closed run has returned."""
     kind: Literal["switch"] = "switch"
 
 

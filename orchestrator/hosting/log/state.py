@@ -55,6 +55,8 @@ class ClubState:
     """How many of `settings` the runs with earlier cuts have applied, so that the present one begins with them."""
     later_cuts: CutAnew | None = None
     """The cuts that the trustees have approved last, if they are not those of the notice."""
+    branches: tuple[tuple[int, int], ...] = ()
+    """The newest timelines of labs with several cuts, each with the commit at which it has left the earlier ones."""
 
     @property
     def club(self) -> str:
@@ -70,7 +72,8 @@ class ClubState:
     def text(self) -> bytes:
         """It without its charters."""
         # Members of earlier releases must get the same bytes, as long as the club uses nothing that they lack.
-        unused = {name for name in ("settings", "scores", "applied_settings", "later_cuts") if not getattr(self, name)}
+        added = ("settings", "scores", "applied_settings", "later_cuts", "branches")
+        unused = {name for name in added if not getattr(self, name)}
         return _STATE.dump_json(self, exclude=unused)
 
     @cached_property

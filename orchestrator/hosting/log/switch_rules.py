@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from actors.steps.consensus.committed_view import Voter
@@ -14,12 +14,15 @@ from orchestrator.hosting.formats.charters import charter_settings
 from orchestrator.hosting.formats.labs import LabsPlan, SignedCut
 from orchestrator.hosting.formats.notice import CutStart, Notice
 from orchestrator.hosting.log.changes import CutAnew, SwitchCut
+from orchestrator.hosting.log.run_rules import commit_of
 from orchestrator.hosting.log.state import ClubState, signed_notice
 from orchestrator.ledger.genesis import founding_text
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 OF_A_START = ("checkpoint.resume_", "checkpoint.resumed_", "checkpoint.first_", "checkpoint.held_out")
 """The beginnings of the keys of the only settings that a switch may name."""
+MAX_BRANCHES = 32
+"""What older ones have given up has long been deleted."""
 
 
 def switched(state: ClubState, switch: SwitchCut) -> ClubState:
@@ -46,8 +49,12 @@ def switched(state: ClubState, switch: SwitchCut) -> ClubState:
         settings |= {"serve.published": "", "serve.versions": [], "serve.while_training": False}
     start = CutStart(before.number + 1, cut, settings, state.club, charter.digest)
     run = start.added_to(state.run.encode()).decode()
-    _check_checkpoint(before, signed_notice(run, state.charters))
-    return replace(state, run=run, applied_settings=applied)
+    after = signed_notice(run, state.charters)
+    returns = {commit_of(change) for change in state.settings[state.applied_settings : applied]}
+    _check_checkpoint(before, after, returns)
+    rollbacks = enumerate(switch.rollbacks, before.first_timeline + 1)
+    branches = (*state.branches, *rollbacks, (after.first_timeline, after.settings["checkpoint.resume_commit"]))
+    return replace(state, run=run, applied_settings=applied, branches=branches[-MAX_BRANCHES:])
 
 
 def why_not_begun(plan: LabsPlan, notice: Notice, charter: Charter) -> str:
@@ -63,13 +70,15 @@ def why_not_begun(plan: LabsPlan, notice: Notice, charter: Charter) -> str:
     return ""
 
 
-def _check_checkpoint(before: Notice, after: Notice) -> None:
+def _check_checkpoint(before: Notice, after: Notice, returns: Collection[int | None]) -> None:
+    """Only the trustees send a training to a checkpoint of an earlier cut. `returns` has the commits that they name."""
     first = after.settings.get("checkpoint.first_timeline")
     timeline, commit, manifest = _resumed(after)
     if not (type(first) is int and type(timeline) is int and type(commit) is int and manifest):
         raise ValueError("It names no checkpoint.")
     is_of_run = _resumed(after) == _resumed(before) or timeline >= before.first_timeline
-    if not (is_of_run and first > max(timeline, before.first_timeline)):
+    is_chosen = commit in returns and before.in_training is not None and timeline >= before.in_training.first_timeline
+    if not ((is_of_run or is_chosen) and first > max(timeline, before.first_timeline)):
         raise ValueError("Its checkpoint is not one of the present run, or its timeline does not follow on that.")
 
 

@@ -12,6 +12,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import timeline_of
 from actors.steps.core.steering_rules import CLUB_LEVEL
 from checkpoint.catalog import CheckpointState, catalog
+from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
@@ -21,7 +22,8 @@ from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.log.changes import Intention, SetSettings, Word
 from orchestrator.hosting.log.club_log import ClubLog, Request
 from orchestrator.hosting.log.run_rules import commit_of, values_of, why_not_set
-from orchestrator.hosting.switching.cuts import approved_plan
+from orchestrator.hosting.switching.cuts import approved_plan, can_load, is_possible
+from orchestrator.hosting.switching.going_back import leads_to_run
 from orchestrator.run.control.setting_orders import check_saving_level, checked_settings
 from sharding.plan.steering import GO_BACK, MIX, Change, Steering, described, has_gone_back
 
@@ -76,7 +78,7 @@ class SettingRequests:
 
     def listing(self) -> list[str]:
         """Return a line for each change that is in force, is agreed, or waits for consent."""
-        lines = []
+        lines = self._of_earlier_cuts()
         for decided in self._decision.changes:
             what = described(self.config.steering.resolved(decided)) or f"{decided.skipped:,} samples are skipped"
             if (commit := decided.values.get(GO_BACK)) is None:
@@ -92,18 +94,45 @@ class SettingRequests:
             lines.append(f"Waiting for {awaited}: {_described(change)} (code {request.intention.code})")
         return lines
 
+    def _of_earlier_cuts(self) -> list[str]:
+        skips = self.config.checkpoint.skips_before
+        lines = [f"From step {step}: {samples:,} samples are skipped" for step, samples in skips]
+        if self.log.state.applied_settings and (values := self.config.steering.history.values):
+            lines.append(f"Since an earlier cut: {described(values)}")
+        return lines
+
     def checkpoints(self) -> list[int]:
         """Return the commits of the checkpoints to which the run can go back, as far as this member has heard."""
         rollbacks = self._decision.rollbacks
+        if approved_plan(self._club) is not None:
+            return sorted(commit for commit, manifest in self._kept().items() if self._has_cut_for(manifest))
         good = [one.id for one in catalog(Store.open(self._club.url)) if one.state is CheckpointState.GOOD]
         first = self.config.checkpoint.resumed
         own = (id for id in good if id.timeline == timeline_of(rollbacks, id.commit, self._run) or id == first)
         return sorted({id.commit for id in own if id.commit <= self.step})
 
+    def _kept(self) -> dict[int, Manifest]:
+        """Return the checkpoints of all cuts that the training has gone through, by their commits."""
+        found = sorted(catalog(Store.open(self._club.url)), key=lambda entry: entry.id)
+        good = (entry.manifest for entry in found if entry.state is CheckpointState.GOOD and entry.manifest)
+        return {one.id.commit: one for one in good if leads_to_run(self.log.state, self._decision.rollbacks, one.id)}
+
+    def _has_cut_for(self, manifest: Manifest) -> bool:
+        state = self.log.state
+        if manifest.id.commit >= self.config.checkpoint.first_commit:  # the present cut has written or loaded it
+            return True
+        cuts = (cut for cut in (state.labs.cuts if state.labs else ()) if is_possible(cut, state.charter))
+        return any(can_load(cut, self._club, manifest, state.charters) for cut in cuts)
+
     def _checked_return(self, values: Mapping[str, Any]) -> dict[str, Any]:
         if len(values) > 1:
             raise ConfigError(f"Give {GO_BACK} alone. Settings that you change before or after it stay in force.")
         commits = self.checkpoints()
+        if values[GO_BACK] not in commits and approved_plan(self._club) is not None and values[GO_BACK] in self._kept():
+            raise ConfigError(
+                f"{self._run_id} cannot go back to step {values[GO_BACK]}, since no approved cut has enough of the "
+                "labs that keep the files and the keys of that checkpoint."
+            )
         if not commits:
             raise ConfigError(f"{self._run_id} has no checkpoint yet to which it could go back.")
         if values[GO_BACK] not in commits:

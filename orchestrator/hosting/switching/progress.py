@@ -14,15 +14,19 @@ from actors.participant.storage.stable_storage import ACCEPTOR, has_begun
 from actors.participant.storage.state_dir import KEPT
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import timeline_of
+from actors.steps.core.steering_rules import owners_changes
 from checkpoint.catalog import CheckpointState, checkpoint_ids, inspect
+from checkpoint.format.errors import CheckpointError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.switching.carried import with_steering
 from orchestrator.hosting.switching.cuts import own_seats
-from orchestrator.hosting.switching.rule import Presence, Saved
+from orchestrator.hosting.switching.going_back import last_return, leads_to_run, way_back
+from orchestrator.hosting.switching.rule import Presence, Saved, WayBack
 from orchestrator.trustee.stored_runs import StoredRuns
 
 RUN_NOTES = "switching.json"
@@ -82,7 +86,23 @@ class Progress:
         checkpoint = with_steering(self._newest_checkpoint(notice, decision), decision)
         if decision is not None and decision.finished:  # the closing step changes no weight
             step -= 1
-        return Presence(notice.number, step, checkpoint, timeline, is_running, notes.has_closed, waited_s, seconds_left)
+        own = Presence(notice.number, step, checkpoint, timeline, is_running, notes.has_closed, waited_s, seconds_left)
+        return replace(own, way_back=self._way_back(notice, decision))
+
+    def _way_back(self, notice: Notice, decision: Decision | None) -> WayBack | None:
+        """Return what this lab has of the checkpoint to which the trustees send the training, until that is settled."""
+        head = stored_head(self._folder)
+        if head is None or head.state.notice.run != notice.run or (request := last_return(head.state)) is None:
+            return None
+        number, commit = request
+        if decision is not None and (decision.finished or owners_changes(decision) > number):
+            return None
+        for id in sorted(checkpoint_ids(self._store), reverse=True):
+            is_meant = id.commit == commit and leads_to_run(head.state, decision.rollbacks if decision else (), id)
+            if is_meant and (manifest := self._usable(id)) is not None:
+                with contextlib.suppress(CheckpointError):  # it is being deleted, or its keys have yet to come
+                    return way_back(number, manifest, self._store, head.state.charters)
+        return None
 
     def _newest_vote(self, notice: Notice) -> Decision | None:
         """Return the last decision that this lab knows or has accepted. A voter stores a step when it accepts it."""

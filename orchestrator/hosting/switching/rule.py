@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from orchestrator.telemetry.incidents.incident import names
 
@@ -37,6 +37,23 @@ class Saved:
 
 
 @dataclass(frozen=True)
+class WayBack:
+    """What one lab has of the checkpoint to which the trustees send the training back; see `going_back.py`."""
+
+    number: int
+    """That of the request, among the changes of settings that the present run has to settle."""
+    timeline: int
+    commit: int
+    manifest: str
+    lacking: tuple[int, ...] = ()
+    """The parts whose files are not on this lab's disk."""
+    trustees: tuple[str, ...] = ()
+    """The labs that have its keys."""
+    threshold: int = 0
+    """How many of them open it."""
+
+
+@dataclass(frozen=True)
 class Presence:
     """What the command of one lab says of itself."""
 
@@ -58,6 +75,7 @@ class Presence:
     """The time until its job's limit."""
     has_finished: bool = False
     """Whether the training has ended with this run."""
+    way_back: WayBack | None = None
 
 
 @dataclass(frozen=True)
@@ -107,7 +125,7 @@ class Switch:
     checkpoint: Saved
     first_timeline: int
     lost_steps: int = 0
-    """The committed steps that this gives up."""
+    """The committed steps that this gives up without the trustees' word."""
 
 
 @dataclass(frozen=True)
@@ -128,8 +146,9 @@ class SwitchRule:
 
     Two cuts never train at once. A run needs every one of its labs, and nobody returns `Switch` before one of them has
     closed it: a lab of the run does so itself, after its participants have ended, and any other one waits for that
-    word. The log then orders only one of the switches. Steps are given up only after `lost_wait_s`, or if another lab
-    has closed the run already. A lab that may have forgotten a switch starts no run.
+    word. The log then orders only one of the switches. Steps are given up only after `lost_wait_s`, if another lab
+    has closed the run already, or if the trustees send the training back. A lab that may have forgotten a switch
+    starts no run.
 
     Args:
         me: the name of this lab.
@@ -138,6 +157,7 @@ class SwitchRule:
         switch_s: the time without training that a switch is expected to take.
         lost_wait_s: how long the labs wait for an absent one that has steps which no checkpoint has.
         handed_over_at: when this lab has last handed the present run over, by the clock of `handle`.
+        first_commit: the one with which the present run has begun.
     """
 
     def __init__(
@@ -148,8 +168,10 @@ class SwitchRule:
         switch_s: float,
         lost_wait_s: float,
         handed_over_at: float = -math.inf,
+        first_commit: int = 0,
     ) -> None:
         self._me = me
+        self._first_commit = first_commit
         self._cuts = cuts
         self._quorum = quorum
         self._switch_s = switch_s
@@ -167,7 +189,10 @@ class SwitchRule:
         labs = self._cuts[roll.cut].labs
         informed = {lab: one for lab, one in present.items() if one.run == own.run}
         is_closed = any(one.has_closed for lab, one in informed.items() if lab in labs)
-        if labs <= present.keys() and not is_closed:
+        can_go_on = labs <= present.keys() and not is_closed
+        if (back := self._way_back(informed, can_go_on=can_go_on)) is not None:
+            return self._going_back(now, roll, informed, *back)
+        if can_go_on:
             return self._with_all(now, roll, present, informed)
         if now < self._settled_at:
             return []
@@ -224,6 +249,40 @@ class SwitchRule:
             return []
         return self._switch(roll, best, checkpoint, present)
 
+    def _way_back(self, informed: Mapping[str, Presence], *, can_go_on: bool) -> tuple[int, Saved] | None:
+        """Return the cut and the checkpoint with which a switch does what the trustees ask for next, if one has to."""
+        newest = _newest(informed)
+        timeline = max(one.timeline for one in informed.values())
+        ways = {lab: one.way_back for lab, one in informed.items() if one.way_back}
+        named = [way for lab, way in ways.items() if informed[lab].timeline == timeline]
+        way = max(named, key=lambda way: (way.number, way.timeline), default=None)
+        if newest is None or way is None or way.number != newest.changes:
+            return None
+        if can_go_on and way.commit >= self._first_commit:
+            return None  # the run returns there by itself
+        lacking = {lab: set(other.lacking) for lab, other in ways.items() if other.manifest == way.manifest}
+
+        def can_load(labs: frozenset[str]) -> bool:
+            keepers = [lacking[lab] for lab in labs.intersection(lacking)]
+            has_keys = len(labs.intersection(way.trustees)) >= way.threshold
+            return has_keys and bool(keepers) and not set.intersection(*keepers)
+
+        cut = self._fastest(informed, can_load)
+        if cut is None or len(lacking) < self._quorum:  # only a lab with the manifest signs
+            return None
+        settled = replace(newest, changes=newest.changes + 1, decided_at=(*newest.decided_at, way.commit))
+        return cut, replace(settled, timeline=way.timeline, commit=way.commit, manifest=way.manifest)
+
+    def _going_back(
+        self, now: float, roll: Roll, informed: Mapping[str, Presence], cut: int, checkpoint: Saved
+    ) -> list[Effect]:
+        if roll.own.is_running:
+            return [HandOver(f"the trustees send the training back to step {checkpoint.commit:,}")]
+        if now < self._settled_at or any(one.is_running for one in informed.values()):
+            return []
+        switches = self._switch(roll, cut, checkpoint, informed)
+        return [replace(switch, lost_steps=0) for switch in switches if isinstance(switch, Switch)]
+
     def _switch(self, roll: Roll, cut: int, checkpoint: Saved, present: Mapping[str, Presence]) -> list[Effect]:
         informed = {lab: one for lab, one in present.items() if one.run == roll.own.run}
         labs = self._cuts[roll.cut].labs
@@ -234,8 +293,11 @@ class SwitchRule:
         timeline = max(checkpoint.timeline, *(one.timeline for one in informed.values())) + 2
         return [Switch(cut, checkpoint, timeline, _unsaved_steps(informed))]
 
-    def _fastest(self, present: Collection[str]) -> int | None:
+    def _fastest(
+        self, present: Collection[str], suits: Callable[[frozenset[str]], bool] = lambda labs: True
+    ) -> int | None:
         possible = [at for at, cut in enumerate(self._cuts) if cut.labs.issubset(present) and cut.step_s < math.inf]
+        possible = [at for at in possible if suits(self._cuts[at].labs)]
         return min(possible, key=lambda number: self._cuts[number].step_s, default=None)
 
     def _paying_cut(self, current: int, present: Mapping[str, Presence]) -> int | None:
@@ -271,7 +333,12 @@ class SwitchRule:
 def _newest(informed: Mapping[str, Presence]) -> Saved | None:
     """Return the newest checkpoint. A lab that has missed a rollback may name one that the run has given up."""
     timeline = max(one.timeline for one in informed.values())
-    return max(filter(None, (one.checkpoint for one in informed.values() if one.timeline == timeline)), default=None)
+    named = [one.checkpoint for one in informed.values() if one.checkpoint and one.timeline == timeline]
+    if not named:
+        return None
+    newest = max(named)
+    knowing = max(named, key=lambda saved: (saved.changes, saved))  # a lab outside the run knows none of its decisions
+    return replace(knowing, timeline=newest.timeline, commit=newest.commit, manifest=newest.manifest)
 
 
 def _waited_s(informed: Mapping[str, Presence]) -> float:

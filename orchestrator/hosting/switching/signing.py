@@ -35,7 +35,8 @@ def sign_switch(club: ClubFolder, state: ClubState, switch: Switch) -> None:
     notes = RunNotes.read(club.folder, state.notice.number)
     if not notes.has_closed:
         replace(notes, has_closed=True).write(club.folder)
-    change = SwitchCut(switch.cut, json.dumps(settings, sort_keys=True), switch.checkpoint.changes)
+    saved = switch.checkpoint
+    change = SwitchCut(switch.cut, json.dumps(settings, sort_keys=True), saved.changes, saved.rollbacks)
     ClubLog(club.folder, state).answer(Intention((change,), after=state.entry), Word.AGREES)
 
 
