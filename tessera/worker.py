@@ -153,10 +153,14 @@ def _export(
     from orchestrator.export.new_folder import local_folder
     from orchestrator.export.saved_model import with_saved_model
     from orchestrator.hosting.folder.club_folder import checkpoint_place
+    from orchestrator.hosting.job_end import check_newest_is_final
+    from orchestrator.hosting.system import System
 
     if options["dtype"] not in DTYPES:
         raise ValueError(f"dtype={options['dtype']!r} must be one of {', '.join(DTYPES)}.")
     path = local_folder(folder)
+    if commit is None and not version:
+        check_newest_is_final(place, System())
     place = checkpoint_place(place, version, commit)
     with_saved_model(place, commit, base, lambda saved: export_model(saved, path, **options), caller.warn)
     return path

@@ -20,8 +20,12 @@ from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.contributors import public_name
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training, hosted_here
 from orchestrator.hosting.folder.start import FOLLOWING, RESTART_S
+from orchestrator.hosting.network.asking import NETWORK, Network
+from orchestrator.hosting.short_visits import send_mail
+from orchestrator.hosting.switching.stopping import post_stop, stops_by_mail
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
@@ -51,6 +55,9 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     Raises ConfigError if the run has no participant on this cluster, or only some with tickets.
     """
     training = None if address else hosted_here(run_id)
+    club = None if address else _club_with_cuts(run_id, training)
+    if club is not None:
+        return stop_labs(club, partial(console.print, highlight=False, markup=False, soft_wrap=True), time.time())
     if training is not None and _settled_command(training.folder) is not None:
         return _stop_club(training, console)
     with connect(run_id, address, as_owner=True) as connection:
@@ -89,6 +96,24 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     else:
         console.print("No participant has answered, so no last checkpoint was written.", highlight=False)
     return 0
+
+
+def _club_with_cuts(run_id: str, training: Training | None) -> ClubFolder | None:
+    """Return the club that the user means, if its labs switch between cuts. Only its name selects another lab's."""
+    if training is None and not run_id:
+        return None
+    club = ClubFolder.find(run_id) if training is None else ClubFolder.at(training.folder)
+    return club if club is not None and stops_by_mail(club) else None
+
+
+def stop_labs(club: ClubFolder, say: Callable[[str], None], now: float, network: Network = NETWORK) -> int:
+    """Send the host's word to labs with several cuts, without waiting. Raises ConfigError at another lab."""
+    post_stop(club, now)
+    say(
+        f"Run {club.notice.run_id} writes a checkpoint, and then its jobs end. A requeued job ends when it starts, and "
+        "one that has never run has to be cancelled. The same commands continue the run."
+    )
+    return send_mail(club, say, network)
 
 
 def _settled_command(folder: Path) -> RunningJoin | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import time
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
@@ -19,6 +20,8 @@ from orchestrator.hosting.founding.declarations import lab_of
 from orchestrator.hosting.founding.joining import job_lines
 from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.switching.cuts import approved_plan
+from orchestrator.hosting.switching.last_labs import missed_end
+from orchestrator.hosting.switching.stopping import StopWatch, stops_by_mail
 from orchestrator.output.files import plain
 from orchestrator.run.local.join_lock import present_joins
 from orchestrator.telemetry.format.text import loss
@@ -96,7 +99,9 @@ def stored_status(run_id: str, via: str = "") -> StoredStatus | None:
     elif standing.is_unconfirmed:
         advice.append(f"This lab has yet to approve the run: see `tessera join --approve {club.notice.run_id}`.")
     elif is_over:
-        advice.append("The training has finished.")
+        advice.append(missed_end(club) or "The training has finished.")
+    elif join is None and stops_by_mail(club) and (stopped := StopWatch(club.folder).sentence(time.time())):
+        advice.append(stopped)
     elif join is None:
         advice += _resting_lines(club)
     if not standing.is_unconfirmed and (count := len(open_questions(club))):

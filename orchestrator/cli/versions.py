@@ -17,6 +17,8 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import ClubFolder, checkpoint_place, club_named, versions_json
 from orchestrator.hosting.folder.start import printable, score_lines
 from orchestrator.hosting.formats.versions import Version, version_of
+from orchestrator.hosting.job_end import check_newest_is_final
+from orchestrator.hosting.system import System
 from orchestrator.shares.division import VersionData, whose_data
 from orchestrator.telemetry.report_folders import folder_of_run
 
@@ -78,6 +80,8 @@ def choose_version(options: argparse.Namespace) -> None:
     """Let the options of a command that reads a checkpoint name that of the chosen version. Raises ValueError."""
     run = getattr(options, "run", None)
     if run is None:
+        if options.commit is None and not options.version and not getattr(options, "withdraw", False):
+            check_newest_is_final(options.checkpoints or "", System())
         options.checkpoints = checkpoint_place(options.checkpoints or "", options.version, options.commit) or None
     elif options.version and (answering := club_named(run).notice.answering) != options.version:
         raise ConfigError(

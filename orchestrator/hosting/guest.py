@@ -29,7 +29,7 @@ from orchestrator.hosting.folder.stored_state import (
     standing_of,
 )
 from orchestrator.hosting.formats.notice import Application, Correction, Notice, write_founders
-from orchestrator.hosting.job_end import NOTHING_LEFT, REMOVED_JOB, awaits_continuation, note_continuation, tell_of_end
+from orchestrator.hosting.job_end import REMOVED_JOB, awaits_continuation, note_continuation, nothing_left, tell_of_end
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.driver import LifeDriver
 from orchestrator.hosting.life.events import Answer
@@ -215,7 +215,7 @@ class GuestCommand:
                 mark_finished(self._folder, notice)
                 tell_of_end(self._folder, notice, self._system)
             case life.EndJob(is_removed):
-                raise NothingToDoError(REMOVED_JOB if is_removed else NOTHING_LEFT)
+                raise NothingToDoError(REMOVED_JOB if is_removed else nothing_left(self._folder))
             case life.Wait(reason):
                 self.waiting.wait(self._why_waiting(reason), ASK_S)
             case life.StartRun():

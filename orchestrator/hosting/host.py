@@ -45,7 +45,7 @@ from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.host_drafts import RunDrafter
 from orchestrator.hosting.host_lobby import HostLobby, awaited_after_restore
 from orchestrator.hosting.host_site import inspect_folder, prepare_site
-from orchestrator.hosting.job_end import NOTHING_LEFT, tell_of_end
+from orchestrator.hosting.job_end import nothing_left, tell_of_end
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.driver import LifeDriver
 from orchestrator.hosting.life.events import Present
@@ -424,7 +424,7 @@ class HostCommand:
                 mark_finished(self._folder, notice)
                 tell_of_end(self._folder, notice, self._system)
             case life.EndJob():
-                raise NothingToDoError(NOTHING_LEFT)
+                raise NothingToDoError(nothing_left(self._folder))
             case life.MarkGivenUp(notice):
                 mark_given_up(self._folder, notice)
             case life.MarkDamaged(checkpoint):

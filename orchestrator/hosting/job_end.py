@@ -19,7 +19,10 @@ from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.messages import Finished, post
 from orchestrator.hosting.network.relay_mail import exchange_at_relays
+from orchestrator.hosting.switching.cuts import approved_plan
+from orchestrator.hosting.switching.last_labs import check_has_end, missed_end
 from orchestrator.hosting.system import System
+from orchestrator.run.local.join_lock import running_join
 
 NOTHING_LEFT = (
     "The training has finished, so this job has nothing left to do. For 1,000 further steps, the host submits its job "
@@ -30,6 +33,13 @@ WITNESSES = 2
 """So many other labs have to report the end, since no member may end a run alone."""
 _CONTINUES = "continues.lock"
 """The note with the job that waits for the run after a finished training, and the number of that training's notice."""
+
+
+def nothing_left(folder: Path) -> str:
+    """Return the last words of a job that finds the training finished. Raises ValueError, OSError."""
+    club = ClubFolder.at(folder)
+    elsewhere = "" if club is None else missed_end(club)
+    return f"{NOTHING_LEFT} {elsewhere}".strip()
 
 
 def tell_of_end(folder: Path, notice: Notice, system: System) -> None:
@@ -62,6 +72,16 @@ def fetch_held_mail(folder: Path, system: System) -> None:
         }
         if len(witnesses) >= WITNESSES:
             mark_finished(folder, state.notice)
+
+
+def check_newest_is_final(place: str, system: System) -> None:
+    """Raise ConfigError if a place names a club whose training has ended without this lab. No job need have told it."""
+    club = ClubFolder.find(place) if place and not Path(place).exists() else None
+    if club is None or approved_plan(club) is None:
+        return
+    if running_join(club.folder) is None:
+        fetch_held_mail(club.folder, system)
+    check_has_end(ClubFolder.at(club.folder) or club)
 
 
 def begin_guests_job(folder: Path, system: System, *, continues: bool) -> None:

@@ -21,6 +21,7 @@ from orchestrator.hosting.job_end import begin_guests_job, fetch_held_mail
 from orchestrator.hosting.succession import is_succeeded
 from orchestrator.hosting.switcher import with_switches
 from orchestrator.hosting.switching.cuts import approved_plan
+from orchestrator.hosting.switching.stopping import note_first_start
 from orchestrator.hosting.system import CommandSystem
 from orchestrator.joining.background import Waiting
 from orchestrator.joining.role import Role as Role
@@ -68,6 +69,7 @@ def host(
         is_restarted = system.is_restarted
         if not is_restarted:
             fetch_held_mail(training.folder, system)
+            note_first_start(training.folder, system.place.job, system.clock.wall())
         command = HostCommand(
             config, training, options, console, waiting.note, given, is_restarted=is_restarted, system=system
         )
@@ -130,6 +132,7 @@ def join(
 
         if not system.is_restarted:
             begin_guests_job(folder, system, continues=continues)
+            note_first_start(folder, system.place.job, system.clock.wall())
         command = GuestCommand(ticket, settings, waiting, console, system, check_block)
         return with_switches(command, waiting, own, system, continues=continues and not system.is_restarted)
 

@@ -25,7 +25,7 @@ from orchestrator.hosting.folder.start import printable, take_over_folder
 from orchestrator.hosting.folder.stored_state import keep_notice, mark_finished, standing_of
 from orchestrator.hosting.folder.version_results import is_last
 from orchestrator.hosting.formats.labs import SignedCut
-from orchestrator.hosting.job_end import NOTHING_LEFT, WITNESSES, tell_of_end
+from orchestrator.hosting.job_end import WITNESSES, nothing_left, tell_of_end
 from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.switching import rule
 from orchestrator.hosting.switching.cuts import (
@@ -43,6 +43,7 @@ from orchestrator.hosting.switching.progress import Progress, RunNotes
 from orchestrator.hosting.switching.roll_call import RollCall
 from orchestrator.hosting.switching.signing import has_old_folder, sign_switch
 from orchestrator.hosting.switching.status import labs_sentence, store_sentence
+from orchestrator.hosting.switching.stopping import StopWatch
 from orchestrator.hosting.switching.tidying import Tidying
 from orchestrator.hosting.system import System
 from orchestrator.joining.background import Waiting
@@ -142,6 +143,7 @@ class SwitchingLab:
         greeter = Greeter(Identity.load_or_create(folder / folder.name), folder.parent.name, folder.name)
         self._calls = RollCall(folder, greeter, system.network, system.clock.wall())
         self._progress = Progress(folder)
+        self._stops = StopWatch(folder, system.network)
         self._notice = self._club().notice
         """That of the run which the rule is about."""
         self._rule: tuple[object, rule.SwitchRule, int] | None = None
@@ -246,6 +248,9 @@ class SwitchingLab:
                     duties.courier.reached(address)
                 look(self._answering, is_paced=True)
                 self._follow_log()
+                if stopped := self._stops.sentence(system.clock.wall()):
+                    self._say_goodbye()
+                    raise NothingToDoError(stopped)
                 tidy(self._notice, now)
                 effects = self._effects()
                 if any(isinstance(effect, rule.Start) for effect in effects):
@@ -288,7 +293,7 @@ class SwitchingLab:
         self._say_goodbye()
         if self._continues:
             raise StartOverError
-        raise NothingToDoError(NOTHING_LEFT)
+        raise NothingToDoError(nothing_left(self._folder))
 
     def _wait(self, effects: list[rule.Effect]) -> None:
         if effects and self._has_last_checkpoint():  # only the closing step is left, which changes no weight
@@ -350,7 +355,10 @@ class SwitchingLab:
         if self._system.is_interrupted:
             self._say_goodbye()
             return
-        for effect in self._effects():
+        effects = self._effects()
+        if self._stops.sentence(self._system.clock.wall()):
+            effects = [rule.HandOver("the host has stopped the training")]
+        for effect in effects:
             if isinstance(effect, rule.Wait):
                 self._tell_pause(effect.reason)
             elif isinstance(effect, rule.HandOver) and self._stop is not None:

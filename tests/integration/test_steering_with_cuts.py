@@ -5,15 +5,22 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 import pytest
 
 from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import KEPT
+from orchestrator.cli.stop import _club_with_cuts, stop_labs
+from orchestrator.cli.stored_status import stored_status
+from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.folder.host_record import hosted_here
+from orchestrator.hosting.job_end import check_newest_is_final
 from orchestrator.hosting.people.setting_requests import SettingRequests
 from orchestrator.hosting.short_visits import exchange_mail, send_mail
 from orchestrator.run.control.setting_orders import given_values
+from orchestrator.simulation.life.labs.jobs import Job, JobState
 from orchestrator.simulation.life.labs.login_node import on_login_node
 from orchestrator.simulation.life.labs.steering import SettingChange
 from orchestrator.simulation.life.labs.story import Blow, LabsStory
@@ -43,7 +50,15 @@ class Steered(Story):
 
 
 class Returning(Player):
-    """Its runs may give up steps without a kill."""
+    """Its runs may give up steps without a kill, and its jobs may be stopped."""
+
+    is_stopped = False
+
+    def _poll(self, job: Job) -> None:
+        if self.is_stopped:
+            job.poll()
+        else:
+            super()._poll(job)
 
     def _reached(self, step: int) -> None:
         self._may_lose = True
@@ -51,7 +66,7 @@ class Returning(Player):
 
 
 @contextlib.contextmanager
-def begun(story: Story, garbage: range | None = None) -> Iterator[Player]:
+def begun(story: Story, garbage: range | None = None) -> Iterator[Returning]:
     """Yield the player after the founding. The samples of `garbage` make the loss spike."""
     with LifeWorld(story.seed) as world:
         player = Returning(world, story)
@@ -81,7 +96,7 @@ def agree_on(player: Player, change: str) -> None:
     player.play_until(lambda: player.change.is_agreed)
 
 
-def test_the_next_cut_keeps_a_skip_that_no_checkpoint_has_the_usual_loss_and_the_limit_of_rollbacks():
+def test_the_next_cut_keeps_a_skip_that_no_checkpoint_has_the_usual_loss_and_the_limit_of_rollbacks() -> None:
     story = Steered(21, steps=16, settings=("train.max_spike_rollbacks=1",))
     with begun(story, range(14 * SAMPLES, 16 * SAMPLES)) as player:
         player.play_until(lambda: player.lost_steps)
@@ -94,7 +109,7 @@ def test_the_next_cut_keeps_a_skip_that_no_checkpoint_has_the_usual_loss_and_the
     assert log.count("LossSpiked") == 1 and "SpikeTrained" in log.rpartition("go on from step 10")[2]
 
 
-def test_further_steps_count_from_where_they_were_decided_although_the_next_cut_begins_earlier():
+def test_further_steps_count_from_where_they_were_decided_although_the_next_cut_begins_earlier() -> None:
     with begun(Steered(22, steps=50, settings=("checkpoint.interval=100",))) as player:
         player.play_until(lambda: player.step >= 2)
         player.strike(Strike("west", 0, away_s=FOR_GOOD_S))
@@ -106,6 +121,17 @@ def test_further_steps_count_from_where_they_were_decided_although_the_next_cut_
         player.jobs["west"].submit(0.0)
         finish(player)
         assert player.lost_steps and player.step == run.last_step
+
+
+def test_a_lengthened_training_goes_on_from_the_checkpoint_at_its_former_end() -> None:
+    with begun(Steered(28, steps=20)) as player:
+        player.play_until(lambda: all(machine.state for machine in player.world.machines.values()))
+        for lab in ("north", "south", "west"):
+            typed(player, lab, "train.steps=25")
+        player.play_until(lambda: player.step >= 23)
+        player.strike(Strike("east", 0, Blow.KILL, away_s=FOR_GOOD_S))
+        finish(player)
+        assert (newest_run(player).checkpoint.first_commit, player.step) == (20, 25)
 
 
 def typed(player: Player, lab: str, change: str) -> None:
@@ -126,7 +152,7 @@ def offered_steps(player: Player, lab: str) -> list[int]:
     return on_login_node(player.world, machine, lambda: SettingRequests(club_named(CLUB)).checkpoints())
 
 
-def test_the_trustees_go_back_to_a_checkpoint_of_an_earlier_cut_and_keep_their_settings():
+def test_the_trustees_go_back_to_a_checkpoint_of_an_earlier_cut_and_keep_their_settings() -> None:
     with begun(Steered(23, (Strike("north", 12, away_s=FOR_GOOD_S),), steps=40)) as player:
         player.play_until(lambda: len(player.trained) == 2)
         given_up = newest_run(player).checkpoint.first_commit
@@ -144,7 +170,7 @@ def test_the_trustees_go_back_to_a_checkpoint_of_an_earlier_cut_and_keep_their_s
     assert player.commits[9] == 1 and player.commits[10] == 2
 
 
-def test_the_labs_do_not_wait_for_a_killed_one_whose_steps_the_trustees_give_up():
+def test_the_labs_do_not_wait_for_a_killed_one_whose_steps_the_trustees_give_up() -> None:
     with begun(Steered(24, steps=26, settings=("layout.lost_lab_wait_s=3600",))) as player:
         player.play_until(lambda: player.step >= 23)
         player.strike(Strike("east", 0, Blow.KILL, away_s=FOR_GOOD_S))
@@ -154,7 +180,7 @@ def test_the_labs_do_not_wait_for_a_killed_one_whose_steps_the_trustees_give_up(
         assert newest_run(player).checkpoint.first_commit == 10
 
 
-def test_a_checkpoint_whose_files_are_gone_costs_no_step():
+def test_a_checkpoint_whose_files_are_gone_costs_no_step() -> None:
     with begun(Steered(25, (Strike("north", 12, away_s=FOR_GOOD_S),), steps=30)) as player:
         player.play_until(lambda: len(player.trained) == 2)
         for machine in player.world.machines.values():
@@ -165,3 +191,59 @@ def test_a_checkpoint_whose_files_are_gone_costs_no_step():
         finish(player)
         assert "ChosenCheckpointMissing" in player.world.trace.text()
     assert set(player.commits.values()) == {1}
+
+
+def stop_at(player: Player, lab: str) -> None:
+    """Type `tessera stop` on a lab's login node."""
+    world = player.world
+
+    def command() -> None:
+        club = _club_with_cuts(CLUB, hosted_here(CLUB))
+        assert club is not None
+        stop_labs(club, lambda line: None, world.wall(), world.system.network)
+
+    on_login_node(world, world.machines[lab], command)
+
+
+def status_at(player: Player, lab: str) -> str:
+    status = on_login_node(player.world, player.world.machines[lab], lambda: stored_status(CLUB))
+    assert status is not None
+    return "\n".join(status.lines())
+
+
+@pytest.mark.parametrize("away", ["north", "east"])
+def test_the_host_stops_all_jobs_with_or_without_its_own_and_new_jobs_go_on(away: str) -> None:
+    with begun(Steered(26, (Strike(away, 3, away_s=FOR_GOOD_S),), steps=45)) as player:
+        jobs = player.jobs
+        player.play_until(lambda: len(player.trained) == 2)
+        with pytest.raises(ConfigError, match="Only the host, north, can stop"):
+            stop_at(player, "south")
+        player.is_stopped = True
+        stop_at(player, "north")
+        player.play_until(lambda: all(job.state is not JobState.RUNNING for job in jobs.values()))
+        step = player.step
+        jobs[away].submit(0.0)  # the scheduler starts the requeued job
+        player.play_until(lambda: jobs[away].state is JobState.ENDED)
+        assert player.step == step < 45 and not player.is_finished
+        assert all(job.exit_codes == {lab: 0} for lab, job in jobs.items())
+        assert "north has stopped the training" in status_at(player, away)
+
+        for lab in ("east", "south", "west"):
+            jobs[lab].submit_again(0.0)
+        player.play_until(lambda: player.step > step + 1)
+    assert set(player.commits.values()) == {1}
+
+
+def test_a_lab_that_has_missed_the_end_hears_where_the_final_report_and_checkpoint_are() -> None:
+    with begun(Steered(27, (Strike("east", 3, away_s=FOR_GOOD_S),), steps=8)) as player:
+        world = player.world
+        finish(player)
+        export = partial(check_newest_is_final, CLUB, world.system)
+        on_login_node(world, world.machines["south"], export)
+        where = "The final ones are with north, south and west."
+        with pytest.raises(ConfigError, match=f"{where}.*--commit 3"):
+            on_login_node(world, world.machines["east"], export)
+        assert where in status_at(player, "east") and where not in status_at(player, "south")
+        player.jobs["east"].submit(0.0)
+        player.play_until(lambda: player.jobs["east"].state is JobState.ENDED)
+        assert where in world.trace.text()

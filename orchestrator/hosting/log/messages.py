@@ -6,6 +6,7 @@
     e<entry>-head              the state after that entry, with its votes: see `head.py`
     charter-<hash>             see `checkpoint/sealing/charter.py`
     e<entry>-ended-<hash>      a `Finished`
+    e<entry>-stopped-<hash>    a `Stopped`
     hello-<hash>               a `Hello`
 
 A file is deleted, and no longer copied, once the log has gone past the entry in its name. Any member can add files, so
@@ -191,7 +192,36 @@ def _finished_text(club: str, run: int) -> bytes:
     return f"tessera/finished/1\n{club}\n{run}".encode()
 
 
-Message = Statement | Promise | Vote | Hello | Finished
+@dataclass(frozen=True)
+class Stopped:
+    """The host's `tessera stop`, for labs with several cuts. Releases before 0.12.0 pass it on, and do not read it."""
+
+    machine: str
+    """The machine's peer id."""
+    at: float
+    """The Unix time at the host."""
+    until: int
+    """The last entry after which it is kept."""
+    signature: str
+    kind: Literal["stopped"] = "stopped"
+
+    @staticmethod
+    def of(identity: Identity, club: str, at: float, until: int) -> Stopped:
+        """Return this machine's word."""
+        return Stopped(identity.peer_id, at, until, identity.sign(_stopped_text(club, at)).hex())
+
+    def is_for(self, club: str) -> bool:
+        """Whether its machine has signed it for this club."""
+        with contextlib.suppress(ValueError):
+            return is_signed(self.machine, _stopped_text(club, self.at), bytes.fromhex(self.signature))
+        return False
+
+
+def _stopped_text(club: str, at: float) -> bytes:
+    return f"tessera/stopped/1\n{club}\n{float(at)!r}".encode()
+
+
+Message = Statement | Promise | Vote | Hello | Finished | Stopped
 _MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discriminator="kind")])
 
 

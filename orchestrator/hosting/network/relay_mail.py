@@ -36,7 +36,7 @@ _NONCE = bytes(12)
 """Each letter has a key of its own."""
 _BYTES_PER_TRUSTEE = 128
 _SPARE_BYTES = 1024
-_URGENT = ("-word-", "-ended-", "-head", "/charter-")
+_URGENT = ("-word-", "-ended-", "-stopped-", "-head", "/charter-")
 """The files that a letter takes first. Promises and votes travel again once the jobs run."""
 
 
