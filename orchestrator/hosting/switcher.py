@@ -272,7 +272,7 @@ class SwitchingLab:
         if standing.unprepared:
             delete_earlier_snapshots(folder)
             keep_notice(folder, folder / folder.name, notice, standing.unprepared)
-        if notice.run != self._notice.run:
+        if standing.unprepared or notice.run != self._notice.run:  # the relay's mail may have brought it at the start
             labs = all_names(sorted(labs_of(notice)))
             step = notice.settings.get("checkpoint.resume_commit", 0)
             self._say(printable(f"{labs} go on from step {step:,}, with {len(notice.founders)} stages."))

@@ -26,6 +26,7 @@ from orchestrator.hosting.switching.rule import (
     Switch,
     SwitchRule,
     Wait,
+    WayBack,
 )
 
 CUTS = [CutSpeed(frozenset("ABCD"), 3.0), *(CutSpeed(frozenset(labs), 4.0) for labs in combinations("ABCD", 3))]
@@ -192,3 +193,26 @@ def test_two_old_words_that_different_labs_have_kept_are_no_sign_of_life(tmp_pat
         callers.relay.folder = tmp_path / answering
         callers.beat("A", times=1)
         assert callers.present("A") == []
+
+
+def going_back(lacking, first_commit=10, checkpoint=SAVED, keys="ABCD"):
+    """Return what A does if the trustees ask for step 5, given the parts that each present lab lacks."""
+    ways = {lab: WayBack(0, 0, 5, "older", parts, tuple(keys), 3) for lab, parts in lacking.items()}
+    present = {lab: Presence(1, 10, checkpoint, way_back=way) for lab, way in ways.items()}
+    rule = SwitchRule("A", CUTS, 3, SWITCH_S, LOST_WAIT_S, first_commit=first_commit)
+    roll = Roll(present["A"], {lab: present[lab] for lab in present if lab != "A"}, 0)
+    rule.handle(0.0, roll)
+    return rule.handle(SETTLE_S, roll)
+
+
+def test_labs_switch_to_an_older_checkpoint_only_if_they_can_load_it_and_their_run_cannot():
+    older = Saved(0, 5, "older", 1, (5,))
+    everywhere = dict.fromkeys("ABCD", ())
+    only_with_d = {"A": (1,), "B": (1,), "C": (0, 1)}
+    assert going_back(only_with_d | {"D": (0,)}) == [Switch(0, older, 2)]
+    assert going_back(only_with_d | {"D": (1,)}) == [Start()]
+    assert going_back(only_with_d) == [Switch(WITHOUT_D, SAVED, 2)]
+    assert going_back(everywhere, keys="ABX") == [Start()]
+    assert going_back(everywhere, first_commit=0) == [Start()]
+    assert going_back(dict.fromkeys("ABC", ()), first_commit=0) == [Switch(WITHOUT_D, older, 2)]
+    assert going_back(everywhere, checkpoint=replace(SAVED, changes=1)) == [Start()]  # the run has settled it
