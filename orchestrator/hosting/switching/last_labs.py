@@ -10,7 +10,7 @@ from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.folder.stored_state import standing_of
 from orchestrator.hosting.folder.version_results import is_last
 from orchestrator.hosting.switching.cuts import approved_plan, labs_of
-from orchestrator.telemetry.incidents.incident import names
+from orchestrator.telemetry.incidents.incident import all_names
 
 
 def missed_end(club: ClubFolder) -> str:
@@ -22,7 +22,7 @@ def missed_end(club: ClubFolder) -> str:
         return ""
     return printable(
         f"The training has ended without {club.folder.name}, whose report and checkpoints are older. "
-        f"The final ones are with {names(sorted(labs_of(notice)))}."
+        f"The final ones are with {all_names(sorted(labs_of(notice)))}."
     )
 
 
