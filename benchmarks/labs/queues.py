@@ -18,7 +18,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.figures import DAY_S
-from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
+from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
 from orchestrator.planning.majority_cuts import MajorityCuts
 from orchestrator.planning.queue_gain import JOB_HOURS, hand_over_notice_s, planned_cuts
 
@@ -128,6 +128,9 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     figures["labs_gain_queues_one_cut"], _ = one_cut.with_drawn_queues()
     figures["labs_gain_queues_killed"], _ = four.with_drawn_queues(killed_share=KILLED_SHARE)
     figures["labs_gain_queues_short_notice"], _ = replace(four, notice_s=SHIPPED_NOTICE_S).with_drawn_queues()
+    at_once = tuple(replace(cut, save_s=0.0, fetch_s=0.0, start_s=0.0) for cut in four.cuts.cuts)
+    free = replace(four, cuts=replace(four.cuts, cuts=at_once), notice_s=notice_for(0.0))
+    figures["labs_gain_queues_free_switch"], _ = free.with_drawn_queues()
     others = {"six_labs_gain_queues": (6, "rtx-4090"), "three_labs_gain_queues": (3, "rtx-4090")}
     for name, (labs, gpu) in (others | {"labs_gain_queues_h100": (4, "h100")}).items():
         club = Club.of(folder, labs, gpu)
