@@ -325,8 +325,11 @@ class Replay:
         labs = self._cuts[run.cut].labs
         others = {}
         overdue = set()
+        silent_s = {}
         for other in self._labs.values():
             is_calling = other.idle is not None and now >= other.silent_until
+            if not is_calling and other.word is not None and other.word.is_running:
+                silent_s[other.name] = now - other.heard_at
             if other is not lab and other.word is not None and (is_calling or now < other.heard_at + rule.ABSENT_S):
                 others[other.name] = other.word
                 if not is_calling:
@@ -346,4 +349,4 @@ class Replay:
             seconds_left=lab.job.limit - now,
         )
         lab.heard_at = now
-        return rule.Roll(lab.word, others, run.cut, overdue)
+        return rule.Roll(lab.word, others, run.cut, overdue, silent_s=silent_s)

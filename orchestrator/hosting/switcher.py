@@ -57,7 +57,7 @@ from sharding.config import LayoutConfig
 OVERDUE_S = 3 * rule.BEAT_S
 """No run starts with a lab that has been silent for this long."""
 AGREEING_S = 120.0
-"""If the labs need longer to begin a run although enough are present, the idle limit applies."""
+"""If the labs need this much longer than two planned switches to begin a run, the idle limit applies."""
 UNANSWERED_S = 4 * rule.BEAT_S
 """A waiting lab answers at the relay again if nobody has for this long."""
 
@@ -306,7 +306,8 @@ class SwitchingLab:
                 reason = effect.reason
         now = self._system.clock.wall()
         self._hopeful_since = math.inf if reason else min(self._hopeful_since, now)
-        if now > self._hopeful_since + AGREEING_S:
+        plan = approved_plan(self._club())
+        if now > self._hopeful_since + AGREEING_S + (2 * plan.switch_s if plan else 0.0):
             reason = "the labs that are present have yet to begin their next run"
         if now > self._calls.answered_at + rule.ABSENT_S:
             reason = f"nobody answers at the relay {names(list(self._notice.relays))}"

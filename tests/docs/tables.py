@@ -21,6 +21,7 @@ LIMITS = {
         "trustees": "checkpoint/format/seal.py:MAX_TRUSTEES",
         "revocations": "actors/membership/revocations.py:MAX_REVOCATIONS",
         "rollbacks, until a resume": "actors/steps/consensus/timeline.py:MAX_ROLLBACKS",
+        "timelines, of which a switch uses two": "checkpoint/format/names.py:MAX_TIMELINE",
         "pardoned machines, until a resume": "actors/steps/consensus/pardon.py:MAX_PARDONED",
         "changes by `tessera set`, until a resume": "actors/steps/consensus/change_order.py:MAX_CHANGES",
     },

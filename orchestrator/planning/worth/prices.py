@@ -2,7 +2,7 @@
 
 A model's *worth* is the size of the smallest plain model that reaches its loss on the same tokens, over its own size.
 It is 1 / (1 + the sum of its boundaries' costs). So if each boundary costs 1, only the last stage counts.
-docs/planning.md says where the numbers come from.
+`MEASURED`, `BEST` and `WORST` say where the numbers come from.
 """
 
 from __future__ import annotations
