@@ -247,3 +247,27 @@ def test_a_lab_that_has_missed_the_end_hears_where_the_final_report_and_checkpoi
         player.jobs["east"].submit(0.0)
         player.play_until(lambda: player.jobs["east"].state is JobState.ENDED)
         assert where in world.trace.text()
+
+
+def test_a_spike_and_a_return_within_a_later_cut_happen_once_and_a_further_training_skips_anew() -> None:
+    story = Steered(29, (Strike("west", 11, away_s=FOR_GOOD_S),), steps=18, settings=("train.max_spike_rollbacks=1",))
+    with begun(story, range(14 * SAMPLES, 15 * SAMPLES)) as player:
+        player.play_until(lambda: player.lost_steps)
+        first = newest_run(player).checkpoint.first_commit
+        for lab in ("north", "east", "south"):
+            typed(player, lab, f"checkpoint.resume_commit={first}")
+        _, run = next(reversed(player.world.runs.values()))
+        player.play_until(lambda: len(run.decisions[max(run.decisions)].rollbacks) == 2)
+        player.strike(Strike("east", 0, away_s=FOR_GOOD_S))
+        player.jobs["west"].submit(0.0)
+        finish(player)
+        assert newest_run(player).steering.sample_at(18) == (18 + 15 - first) * SAMPLES
+        _, run = next(reversed(player.world.runs.values()))
+        assert not run.decisions[max(run.decisions)].rollbacks
+
+        player.world.has_reference = False
+        for job in player.jobs.values():
+            job.submit_again(0.0, continues=True)
+        player.play_until(lambda: player.step > 18)
+        start = newest_run(player).checkpoint
+        assert (start.first_sample, start.skips_before) == ((18 + 15 - first) * SAMPLES, [])
