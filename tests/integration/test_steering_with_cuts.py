@@ -130,8 +130,11 @@ def test_a_lengthened_training_goes_on_from_the_checkpoint_at_its_former_end() -
             typed(player, lab, "train.steps=25")
         player.play_until(lambda: player.step >= 23)
         player.strike(Strike("east", 0, Blow.KILL, away_s=FOR_GOOD_S))
+        player.play_until(lambda: newest_run(player).checkpoint.first_commit == 20)
+        player.strike(Strike("south", 0, Blow.KILL, away_s=FOR_GOOD_S))
+        player.jobs["east"].submit(0.0)  # it waits, with that checkpoint as its newest one
         finish(player)
-        assert (newest_run(player).checkpoint.first_commit, player.step) == (20, 25)
+        assert player.step == 25
 
 
 def typed(player: Player, lab: str, change: str) -> None:
