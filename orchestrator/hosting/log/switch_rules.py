@@ -41,11 +41,14 @@ def switched(state: ClubState, switch: SwitchCut) -> ClubState:
     cut = plan.cuts[switch.cut]
     _check_layers(cut, charter)
     settings |= {f"checkpoint.{name}": value for name, value in charter_settings(state.charters).items()}
-    settings["checkpoint.threshold"] = charter.threshold
+    of_host = json.loads(state.run)["notice"]["settings"]
+    # A threshold among the settings counts as chosen, and would then stay when a trustee leaves.
+    if of_host.get("checkpoint.threshold") or charter.threshold != len(charter.trustees) // 2 + 1:
+        settings["checkpoint.threshold"] = charter.threshold
     if state.later_cuts is not None:
         settings |= state.later_cuts.settings
     # A stage can answer with an earlier version only in that one's cut.
-    if json.loads(state.run)["notice"]["settings"].get("serve.published"):
+    if of_host.get("serve.published"):
         settings |= {"serve.published": "", "serve.versions": [], "serve.while_training": False}
     start = CutStart(before.number + 1, cut, settings, state.club, charter.digest)
     run = start.added_to(state.run.encode()).decode()

@@ -15,11 +15,14 @@ from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.storage.store import Store
 from orchestrator.hosting.folder import stored_state
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.log.changes import Intention, Remove
+from orchestrator.hosting.log.changes import Intention, Remove, SwitchCut
+from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.log.messages import Hello, post
 from orchestrator.hosting.log.rules import changed
+from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.switching.status import labs_sentence
+from tests.orchestrator.hosting.test_cuts import CUTS, FOUR
 from tests.releases.labs import LABS, site_folder
 
 pytestmark = pytest.mark.slow
@@ -86,3 +89,14 @@ def test_the_status_of_a_removed_lab_asks_for_no_job(trained, monkeypatch):
 def test_the_status_names_each_of_five_labs():
     five = (*LABS, *NEW)
     assert labs_sentence(five, five, five) == "The present cut has east, hill, lake, north and south."
+
+
+def test_a_switch_does_not_turn_the_default_threshold_into_a_chosen_one(labs):
+    labs.found(FOUR, *CUTS)
+    labs.at("A")
+    club = ClubFolder.at(labs.box("A"))
+    start = {"resume_timeline": 0, "resume_commit": 4, "resume_manifest": "ab", "first_timeline": 2}
+    switch = SwitchCut(1, json.dumps({f"checkpoint.{key}": value for key, value in start.items()}))
+    state = changed(club.state(), Intention((switch,)))
+    rules = Governance(ClubFolder(club.folder, state.notice), ClubLog(club.folder, state, []))
+    assert rules.without("D").threshold == 2
