@@ -21,7 +21,7 @@ from tests.system.conftest import HANGS_S, wait_for
 from tests.system.slurm_cluster import ADDRESSES, Machines, SlurmCluster, slurm_cluster
 from tests.system.slurm_jobs import log, wait_while_alive
 
-GUIDE = blocks(ROOT / "docs" / "howto" / "labs.md")
+GUIDE = blocks(ROOT / "docs" / "howto" / "labs.md") + blocks(ROOT / "docs" / "howto" / "labs_away.md")
 RELAY = "relay.example.org"
 RELAY_ADDRESS = "203.0.113.1"
 RELAY_PORT = 7470

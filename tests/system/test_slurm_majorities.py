@@ -44,24 +44,32 @@ def world(tmp_path):
         yield world
 
 
-def found(north, guests):
+def list_labs(north, labs, box):
+    sites = [{"name": lab.name, "up_mbps": 1000, "machines": [dict(box)]} for lab in labs]
+    (north.home / "my-runs" / "labs.participants.yml").write_text(yaml.safe_dump({"sites": sites}))
+
+
+def declare(lab, north):
+    shutil.copytree(north.home / "shards", lab.home / "shards")
+    north.mail("my-runs/labs.participants.yml", lab)
+    north.mail(f"{lab.name}.tickets", lab)
+    lab.run(*from_guide("tessera init"))
+    lab.run(*from_guide("tessera join --ticket-file", ("east", lab.name), OWN_SHARDS))
+    lab.mail(f"{lab.name}.declaration", north)
+
+
+def found(north, guests, box=BOX):
     """Return the key for the relay."""
     north.run(*from_guide("tessera init"))
     config = yaml.safe_load(file_from_guide("small.yaml"))
     del config["layout"]["stages"]
-    sites = [{"name": name, "up_mbps": 1000, "machines": [dict(BOX)]} for name in PARTITIONS]
     (north.home / "my-runs" / "labs.yaml").write_text(yaml.safe_dump(config))
-    (north.home / "my-runs" / "labs.participants.yml").write_text(yaml.safe_dump({"sites": sites}))
+    list_labs(north, [north, *guests], box)
     write_texts(north.home / "texts")
     north.run("tessera", "tokenize", "texts", "shards")
     invited = north.run(*from_guide("tessera host --config", OWN_SHARDS), *SETTINGS)
     for lab in guests:
-        shutil.copytree(north.home / "shards", lab.home / "shards")
-        north.mail("my-runs/labs.participants.yml", lab)
-        north.mail(f"{lab.name}.tickets", lab)
-        lab.run(*from_guide("tessera init"))
-        lab.run(*from_guide("tessera join --ticket-file", ("east", lab.name), OWN_SHARDS))
-        lab.mail(f"{lab.name}.declaration", north)
+        declare(lab, north)
     code = code_in(north.run(*from_guide("tessera host --found")))
     for lab in guests:
         north.mail("labs.founding", lab)
