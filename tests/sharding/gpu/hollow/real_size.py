@@ -92,20 +92,24 @@ class Rank:
         shape = (*self.labels.shape, self.spec.model.hidden_size)
         return codec.encode(torch.zeros(shape, dtype=torch.bfloat16, device="cuda"), self.engine._codecs.known(None))
 
+    def input(self):
+        return self.message(self.engine._codecs.before.forward) if self.spec.stage.index else self.labels
+
     def passes(self, step):
         """Compute as many microbatches as the stage has in flight, and then one more."""
         engine, codecs = self.engine, self.engine._codecs
         keys = [(step, index) for index in range(most_in_flight(self.spec) + 1)]
         if self.spec.stage.head:
-            x = self.message(codecs.before.forward)
+            x = self.input()
             for key in keys[:2]:
                 engine.loss(key, x, self.labels, 1.0)
                 engine.finish_weight_gradients(key)
             return
         gradient = self.message(codecs.after.backward)
+        x = self.input()
         for together in (keys[:-1], keys[-1:]):
             for key in together:
-                engine.forward(key, self.labels, keep=True, labels_BT=self.labels)
+                engine.forward(key, x, keep=True, labels_BT=self.labels)
             for key in together:
                 engine.backward(key, gradient)
                 engine.finish_weight_gradients(key)
@@ -116,9 +120,9 @@ class Rank:
 
     def validate(self):
         if self.spec.stage.head:
-            self.engine.evaluate(self.message(self.engine._codecs.before.forward), self.labels)
+            self.engine.evaluate(self.input(), self.labels)
         else:
-            self.engine.forward((1, 0), self.labels, keep=False, labels_BT=self.labels)
+            self.engine.forward((1, 0), self.input(), keep=False, labels_BT=self.labels)
 
     def run(self):
         from checkpoint.states import joint_state_file
