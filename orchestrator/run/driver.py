@@ -371,8 +371,16 @@ class Driver:
             report(slow)
         return start
 
+    @property
+    def _only_cut_ends(self) -> bool:
+        """Whether a stop leaves this lab's command running, which then says what follows."""
+        is_leaving = INTERRUPTED.is_set() or (self._site.folder / LEAVE).exists()
+        return self._config.mesh.hands_over and not is_leaving
+
     def _why_stopped(self) -> str:
         """A guest that leaves does not stop the run."""
+        if self._site.returns and self._only_cut_ends:
+            return "the run of this cut has ended"
         if self._site.returns:
             is_asked = INTERRUPTED.is_set() or self.telemetry.stop_requested
             if is_asked or any((self._site.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
@@ -398,7 +406,7 @@ class Driver:
         events = telemetry.events()
         last = telemetry.last_commit
         goes_on = self.is_outlived
-        if not self._site.trains:
+        if not self._site.trains or (outcome == "stopped" and self._site.returns and self._only_cut_ends):
             return EXIT_CODES[outcome]
         if finished:
             show_scores(config, self._folder, console)

@@ -148,6 +148,7 @@ def test_any_three_of_four_labs_train_on_and_end_with_the_model_of_one_process(w
         wait_for_state(lab.slurm, lab.job, "COMPLETED")
         lab.note_readable_layers()
         assert lab.logged_steps() == sorted(set(lab.logged_steps())), "a step was taken again"
+        assert "the run of this cut has ended" in lab.log
         assert 0 < len(lab.layers_seen) <= LAYERS / 2
 
     last_step = max(east.logged_steps())

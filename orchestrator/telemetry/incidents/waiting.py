@@ -39,9 +39,12 @@ def only_way(status: MeshStatus) -> str:
     ways = list(_ways(status).values())
     if not status.hosted or len(ways) != 1 or sum(not one.address for one in status.participants) < 2:
         return ""
+    advice = "a friend lets her router open a port, by starting with `tessera join mesh.map_port=true`"
+    if status.relays:
+        advice = "the host adds a second relay with `mesh.relays`, or a member opens a port"
     return (
         f"only {ways[0]} can be reached from outside: while that machine is off, the others may not find each other. "
-        "It helps if a friend lets her router open a port, by starting with `tessera join mesh.map_port=true`."
+        f"It helps if {advice}."
     )
 
 

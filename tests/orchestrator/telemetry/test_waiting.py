@@ -240,6 +240,7 @@ def test_members_hear_when_one_machine_connects_them_and_when_none_does():
     assert only_way(behind_routers(club(3, 3), "ada")).startswith("only ada can be reached from outside")
     assert not only_way(behind_routers(club(3, 3), "ada", relays=("relay:7470",)))
     assert not only_way(behind_routers(club(3, 3), "ada", "ben"))
+    assert "a second relay" in only_way(behind_routers(club(3, 3), relays=("relay:7470",)))
     assert "they may be on" in waiting_for(behind_routers(club(3, 3, "ben")))
     newcomer = behind_routers(club(3, 3, "ben"), phase=RunPhase.STARTING, away={})
     assert "open port" not in waiting_for(newcomer)
