@@ -69,7 +69,7 @@ def host(
         is_restarted = system.is_restarted
         if not is_restarted:
             fetch_held_mail(training.folder, system)
-            note_first_start(training.folder, system.place.job, system.clock.wall())
+            note_first_start(training.folder, system.place, system.clock.wall())
         command = HostCommand(
             config, training, options, console, waiting.note, given, is_restarted=is_restarted, system=system
         )
@@ -132,7 +132,7 @@ def join(
 
         if not system.is_restarted:
             begin_guests_job(folder, system, continues=continues)
-            note_first_start(folder, system.place.job, system.clock.wall())
+            note_first_start(folder, system.place, system.clock.wall())
         command = GuestCommand(ticket, settings, waiting, console, system, check_block)
         return with_switches(command, waiting, own, system, continues=continues and not system.is_restarted)
 

@@ -43,7 +43,7 @@ from orchestrator.hosting.switching.progress import Progress, RunNotes
 from orchestrator.hosting.switching.roll_call import RollCall
 from orchestrator.hosting.switching.signing import has_old_folder, sign_switch
 from orchestrator.hosting.switching.status import labs_sentence, store_sentence
-from orchestrator.hosting.switching.stopping import StopWatch
+from orchestrator.hosting.switching.stopping import StopWatch, note_stopped
 from orchestrator.hosting.switching.tidying import Tidying
 from orchestrator.hosting.system import System
 from orchestrator.joining.background import Waiting
@@ -250,6 +250,7 @@ class SwitchingLab:
                 self._follow_log()
                 if stopped := self._stops.sentence(system.clock.wall()):
                     self._say_goodbye()
+                    note_stopped(self._folder, system.place)
                     raise NothingToDoError(stopped)
                 tidy(self._notice, now)
                 effects = self._effects()

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 from actors.interface.spec import ParticipantSpec
-from actors.participant.storage.state_dir import KEPT
+from actors.participant.storage.state_dir import DECLARED_BOX, KEPT
 from orchestrator.cli.stop import _club_with_cuts, stop_labs
 from orchestrator.cli.stored_status import stored_status
 from orchestrator.config.run_config import ConfigError
@@ -19,16 +21,19 @@ from orchestrator.hosting.folder.host_record import hosted_here
 from orchestrator.hosting.job_end import check_newest_is_final
 from orchestrator.hosting.people.setting_requests import SettingRequests
 from orchestrator.hosting.short_visits import exchange_mail, send_mail
+from orchestrator.hosting.switching.stopping import StopWatch, note_first_start
 from orchestrator.run.control.setting_orders import given_values
+from orchestrator.run.local.shared_home import Place
 from orchestrator.simulation.life.labs.jobs import Job, JobState
 from orchestrator.simulation.life.labs.login_node import on_login_node
 from orchestrator.simulation.life.labs.steering import SettingChange
-from orchestrator.simulation.life.labs.story import Blow, LabsStory
+from orchestrator.simulation.life.labs.story import NAMES, Blow, Lab, LabsStory
 from orchestrator.simulation.life.machine import CLUB
 from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.strangers.tokens import OpenNumberedTokens
+from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
-from tests.integration.switching.story import Story, Strike
+from tests.integration.switching.story import SLOW, Story, Strike
 
 pytestmark = pytest.mark.slow
 
@@ -196,6 +201,30 @@ def test_a_checkpoint_whose_files_are_gone_costs_no_step() -> None:
     assert set(player.commits.values()) == {1}
 
 
+def test_a_checkpoint_is_refused_whose_files_may_be_only_with_labs_that_have_left() -> None:
+    labs = tuple(Lab(name, ranks=2, speed=SLOW) for name in NAMES[:5])
+    staying = labs[:3]
+    story = Steered(31, labs=labs, steps=200, settings=("checkpoint.interval=100", "checkpoint.keep_last=4"))
+    with begun(story) as player:
+        player.play_until(lambda: player.step >= 2)
+        player.leave(labs[4].name)
+        player.play_until(lambda: len(player.trained) == 2)
+        of_five = newest_run(player).checkpoint.first_commit
+        player.leave(labs[3].name)
+        player.play_until(lambda: len(player.trained) == 3)
+        assert of_five in offered_steps(player, "east")
+
+        cutting = Cutting(player, staying)
+        request = cutting.ask("layout.max_model_share=0.85")
+        for lab in staying[1:]:
+            cutting.consent(lab, request)
+        east = player.world.machines["east"]
+        player.play_until(lambda: east.state is not None and east.state.later_cuts is not None)
+        assert of_five not in offered_steps(player, "east")
+        with pytest.raises(ConfigError, match=f"to step {of_five}, since no approved cut has enough of the labs"):
+            typed(player, "east", f"checkpoint.resume_commit={of_five}")
+
+
 def stop_at(player: Player, lab: str) -> None:
     """Type `tessera stop` on a lab's login node."""
     world = player.world
@@ -235,6 +264,42 @@ def test_the_host_stops_all_jobs_with_or_without_its_own_and_new_jobs_go_on(away
             jobs[lab].submit_again(0.0)
         player.play_until(lambda: player.step > step + 1)
     assert set(player.commits.values()) == {1}
+
+
+def test_the_same_commands_continue_a_stopped_training_within_the_same_allocations() -> None:
+    with begun(Steered(26, steps=45)) as player:
+        jobs = player.jobs.values()
+        player.play_until(lambda: player.step >= 2 and all(machine.state for machine in player.world.machines.values()))
+        player.is_stopped = True
+        stop_at(player, "north")
+        player.play_until(lambda: all(job.state is JobState.ENDED for job in jobs))
+        step = player.step
+        assert "north has stopped the training" in status_at(player, "east")
+        for job in jobs:
+            job.submit(0.0)  # with the same id
+        player.play_until(lambda: player.step > step or any(job.state is JobState.ENDED for job in jobs))
+        assert player.step > step
+
+
+@pytest.mark.parametrize("has_begun_before", [True, False])
+def test_a_stop_ends_only_an_earlier_job_of_a_lab_that_has_yet_to_hear_of_the_founding(
+    tmp_path: Path, *, has_begun_before: bool
+) -> None:
+    folder = tmp_path / "east"
+    folder.mkdir()
+    (folder / DECLARED_BOX).touch()
+    with begun(Steered(26, steps=45)) as player:
+        world = player.world
+        player.play_until(lambda: all(machine.state for machine in world.machines.values()))
+        player.is_stopped = True
+        stop_at(player, "north")
+        note_first_start(folder, Place("node", job="7"), world.wall() + (-60 if has_begun_before else 60))
+        player.play_until(lambda: player.jobs["east"].state is JobState.ENDED)
+        without_notes = shutil.ignore_patterns("*.lock")
+        shutil.copytree(world.machines["east"].folder, folder, ignore=without_notes, dirs_exist_ok=True)
+        if has_begun_before:
+            note_first_start(folder, Place("node", job="7", requeues="1"), world.wall())
+        assert bool(StopWatch(folder).sentence(world.wall())) == has_begun_before
 
 
 def test_a_lab_that_has_missed_the_end_hears_where_the_final_report_and_checkpoint_are() -> None:

@@ -11,7 +11,7 @@ import json
 import math
 from pathlib import Path
 
-from actors.participant.storage.state_dir import mail_folder
+from actors.participant.storage.state_dir import DECLARED_BOX, mail_folder
 from checkpoint.sealing import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
@@ -25,11 +25,14 @@ from orchestrator.hosting.log.messages import Inbox, Stopped, post
 from orchestrator.hosting.network.asking import Network
 from orchestrator.hosting.network.relay_mail import exchange_at_relays
 from orchestrator.hosting.switching.cuts import approved_plan
+from orchestrator.run.local.shared_home import Place
 
 FETCH_S = 30.0
 """The time between two looks into the relay's mail. The word often comes sooner, from another lab."""
 _FIRST_START = "first-start.lock"
 """The note with a lab's newest job, and the Unix time of its first start."""
+_STOPPED_AT = "stopped-at.lock"
+"""The note with the place of the command that a stop has ended."""
 
 
 def stops_by_mail(club: ClubFolder) -> bool:
@@ -53,15 +56,28 @@ def post_stop(club: ClubFolder, now: float) -> None:
     post(Store.open(str(mail_folder(club.folder))), word)
 
 
-def note_first_start(folder: Path, job: str, now: float) -> None:
-    """Store when a job has begun, unless it has been requeued. Without a scheduler, each command counts as a job."""
+def note_first_start(folder: Path, place: Place, now: float) -> None:
+    """Store when a job has begun, unless it has been requeued. Without a scheduler, each command counts as a job.
+
+    So does one that is typed in an allocation in which a stop has ended the command before.
+    """
     with contextlib.suppress(OSError, ValueError):  # without the note, any stop ends the job
         club = ClubFolder.at(folder)
-        if club is None or club.notice.labs is None or (job and _first_start(folder)[0] == job):
+        is_lab = (folder / DECLARED_BOX).exists() if club is None else club.notice.labs is not None
+        stopped = Place.read(folder / _STOPPED_AT)
+        is_typed_again = stopped is not None and (stopped.job, stopped.requeues) == (place.job, place.requeues)
+        if not is_lab or (place.job and _first_start(folder)[0] == place.job and not is_typed_again):
             return
         since = max(now, _newest_stop(folder, Inbox()))  # the host's clock may be ahead
         with atomic_write(folder / _FIRST_START) as file:
-            file.write(json.dumps([job, since]).encode())
+            file.write(json.dumps([place.job, since]).encode())
+        (folder / _STOPPED_AT).unlink(missing_ok=True)
+
+
+def note_stopped(folder: Path, place: Place) -> None:
+    """Store that a stop ends the command at a place."""
+    with contextlib.suppress(OSError):  # without the note, only another job continues the training
+        place.write(folder / _STOPPED_AT)
 
 
 class StopWatch:
