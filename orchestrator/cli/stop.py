@@ -102,8 +102,13 @@ def _club_with_cuts(run_id: str, training: Training | None) -> ClubFolder | None
     """Return the club that the user means, if its labs switch between cuts. Only its name selects another lab's."""
     if training is None and not run_id:
         return None
-    club = ClubFolder.find(run_id) if training is None else ClubFolder.at(training.folder)
-    return club if club is not None and stops_by_mail(club) else None
+    clubs = ClubFolder.all(run_id) if training is None else [ClubFolder.at(training.folder)]
+    club = next((club for club in clubs if club is not None and stops_by_mail(club)), None)
+    if club is not None and _settled_command(club.folder) is None:
+        with contextlib.suppress(ConfigError):  # no run is under way
+            find_run(club.notice.run_id, "", as_owner=True)
+            return None  # that is another run of the same name, such as a trial with the club's config
+    return club
 
 
 def stop_labs(club: ClubFolder, say: Callable[[str], None], now: float, network: Network = NETWORK) -> int:

@@ -266,6 +266,21 @@ def test_the_host_stops_all_jobs_with_or_without_its_own_and_new_jobs_go_on(away
     assert set(player.commits.values()) == {1}
 
 
+def test_a_stop_means_the_run_under_way_here_before_a_resting_club_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    def means_club(lab: str) -> bool:
+        return bool(on_login_node(world, world.machines[lab], lambda: _club_with_cuts(CLUB, hosted_here(CLUB))))
+
+    with begun(Steered(26, steps=45)) as player:
+        world = player.world
+        player.play_until(lambda: all(machine.state for machine in world.machines.values()))
+        player.leave("north")
+        player.leave("east")
+        assert means_club("north") and means_club("east")
+        monkeypatch.setattr("orchestrator.cli.stop.find_run", lambda *_, **__: ("", CLUB))
+        assert not means_club("north") and not means_club("east")
+        assert means_club("south")  # whose job runs
+
+
 def test_the_same_commands_continue_a_stopped_training_within_the_same_allocations() -> None:
     with begun(Steered(26, steps=45)) as player:
         jobs = player.jobs.values()
