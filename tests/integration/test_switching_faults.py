@@ -8,10 +8,17 @@ from dataclasses import replace
 
 import pytest
 
+from actors.transport.tunnel.held_mail import HeldMail
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.hosting.switching.progress import Progress
 from orchestrator.hosting.switching.rule import ABSENT_S
 from orchestrator.simulation.life.labs.jobs import JobState
+from orchestrator.simulation.life.labs.login_node import on_login_node
 from orchestrator.simulation.life.labs.story import NAMES, Lab
+from orchestrator.simulation.life.machine import CLUB
 from orchestrator.simulation.life.world import LifeWorld
 from tests.integration.switching.player import Player
 from tests.integration.switching.story import SLOW, Story, Strike
@@ -55,6 +62,7 @@ def test_a_lab_with_an_old_folder_does_not_go_on_with_the_labs_that_have_missed_
         player.leave(north)
         shutil.rmtree(machine.folder)
         shutil.copytree(machine.disk / "copy", machine.folder, symlinks=True)
+        world.held_mail = HeldMail()  # the relay has restarted, or it would tell of the switch
 
         for lab in (north, east):
             player.jobs[lab].submit_again(0.0)
@@ -82,3 +90,22 @@ def test_one_lab_cannot_tell_the_others_that_the_training_is_over(monkeypatch):
         player.play_until(lambda: player.step >= 1 or player.is_finished)
         assert not player.is_finished
         assert {job.state for job in player.jobs.values()} == {JobState.RUNNING}
+
+
+def test_the_commands_of_a_club_with_one_cut_cannot_strand_a_training_with_several():
+    def at_east(command):
+        return on_login_node(world, world.machines["east"], command)
+
+    with LifeWorld(7) as world:
+        player = Player(world, Story(7, steps=200))
+        player.begin()
+        player.play_until(lambda: player.step >= 5 and all(machine.state for machine in world.machines.values()))
+        rules = at_east(lambda: Governance(club_named(CLUB)))
+        assert any(seat.name.endswith("-2") for seat in rules.seats())
+        assert not rules.log.outdated(), "a second stage has no command that could name its release"
+        with pytest.raises(ConfigError, match="`scancel`, which saves your stage"):
+            at_east(lambda: leave_for_good(CLUB, print))
+        with pytest.raises(ConfigError, match="north has signed the cuts"):
+            at_east(lambda: rules.with_own_host(b"another authority", ()))
+        with pytest.raises(ConfigError, match="north has signed the cuts"):
+            at_east(lambda: rules.without("north"))

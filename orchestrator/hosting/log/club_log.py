@@ -18,6 +18,7 @@ from orchestrator.hosting.log.rules import counting, deciders, missing_approvals
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.trustee.key_folder import local_keys
+from orchestrator.trustee.members import FURTHER_MACHINE
 
 LOG_LEVEL = 12
 LOG_RELEASE = "0.7.0"
@@ -166,4 +167,6 @@ class ClubLog:
         seen = {one.machine for one in self.messages if isinstance(one, Hello) and one.level >= level and one.is_valid}
         machines = {one.key: one.name for one in self.state.charter.seats}
         machines = machines or {one.peer_id: one.name for one in self.state.notice.founders}
+        if self.state.has_cuts:  # a lab's only command runs its further stages, too
+            machines = {key: name for key, name in machines.items() if not FURTHER_MACHINE.search(name)}
         return sorted(name for key, name in machines.items() if key not in (*seen, self.identity.peer_id))

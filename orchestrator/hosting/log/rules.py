@@ -248,6 +248,7 @@ def _amended(state: ClubState, change: log.PeopleChange, machine: str) -> Charte
             return _admitted(state, change, machine)
         case log.Remove(name, person):
             if name.lower() in (charter.host.lower(), FURTHER_MACHINE.sub("", charter.host).lower()):
+                _check_host_can_change(state)
                 raise RuleError(f"{name} is the host. Her successor first runs `tessera host --take-over`.")
             gone = [one for one in charter.seats if one.person == person or one.name == name]
             trustees = _trustees_but(state, name)
@@ -280,9 +281,17 @@ def _amended(state: ClubState, change: log.PeopleChange, machine: str) -> Charte
             return replace(charter, admission=admission)
         case log.SetHost(host, owner, authority, contacts):
             _public_key(owner)
+            _check_host_can_change(state)
             if all(one.name != host for one in charter.seats):
                 raise RuleError(f"{host} has had no stage of {charter.training} yet, so she cannot be its host.")
             return replace(charter, host=host, owner=owner, authority=authority, contacts=contacts)
+
+
+def _check_host_can_change(state: ClubState) -> None:
+    """No run could begin with cuts that a former host has signed."""
+    if state.has_cuts:
+        host = state.charter.host
+        raise RuleError(f"{host} has signed the cuts, so it stays the host. The other labs train without its jobs.")
 
 
 def _public_key(text: str) -> PublicKey:

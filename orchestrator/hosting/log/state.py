@@ -125,6 +125,11 @@ class ClubState:
         return replace(plan, cuts=self.later_cuts.cuts, switch_s=self.later_cuts.switch_s)
 
     @property
+    def has_cuts(self) -> bool:
+        """Whether the labs have approved cuts to switch between."""
+        return self.labs is not None and bool(self.labs.cuts)
+
+    @property
     def run_settings(self) -> tuple[SetSettings, ...]:
         """Those of `settings` that the present run has to decide."""
         return self.settings[self.applied_settings :]

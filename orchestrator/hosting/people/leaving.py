@@ -19,6 +19,7 @@ from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.start import end_command
 from orchestrator.hosting.formats.versions import pinned_checkpoints
 from orchestrator.hosting.people.governance import Governance
+from orchestrator.hosting.switching.cuts import approved_plan
 from orchestrator.joining.clock import CLOCK, Clock
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.trustee.members import FURTHER_MACHINE
@@ -34,6 +35,11 @@ def leave_for_good(
     It can be interrupted, and repeated.
     """
     club = club_named(run_id)
+    if approved_plan(club) is not None:  # the run would drop this lab before it has saved its stage
+        raise ConfigError(
+            "End your job with `scancel`, which saves your stage. The host then leaves your lab out with "
+            "`tessera host --cut-anew`."
+        )
     if running_join(club.folder) is None:
         raise ConfigError("Start your `tessera join` in another terminal first: it hands everything over.")
     store = Store.open(str(club.url))

@@ -231,7 +231,10 @@ class SwitchRule:
         best = self._fastest(present)
         checkpoint = _newest(informed)
         if checkpoint is None and not is_closed:
-            return [Wait(f"waiting for {names(absent)}, since the first steps need all labs of the first cut")]
+            reason = f"waiting for {names(absent)}, since the first steps need all labs of the first cut"
+            if self._cuts[roll.cut].step_s == math.inf:
+                reason += ". If one of them has been removed, the others have to found another club"
+            return [Wait(reason)]
         if best is None or checkpoint is None or len(present) < self._quorum:
             return [Wait(self._lack(present))]
         unsaved = _unsaved_steps(informed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from itertools import combinations
 from types import SimpleNamespace
@@ -61,6 +62,14 @@ def test_three_labs_sign_their_cut_once_their_participants_have_ended():
 
 def test_two_labs_wait():
     assert effects(dict.fromkeys("AB", RESTING)) == [Wait("waiting for C or D, since no cut has only A and B")]
+
+
+def test_labs_without_a_checkpoint_hear_that_a_removed_one_is_not_worth_waiting_for():
+    rule = SwitchRule("A", [replace(CUTS[0], step_s=math.inf), *CUTS[1:]], 2, SWITCH_S, 0.0)
+    roll = Roll(Presence(1), dict.fromkeys("BC", Presence(1)), 0)
+    rule.handle(0.0, roll)
+    (wait,) = rule.handle(SETTLE_S, roll)
+    assert wait.reason.startswith("waiting for D") and "found another club" in wait.reason
 
 
 def test_unsaved_steps_are_given_up_only_after_the_wait():
