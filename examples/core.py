@@ -26,7 +26,7 @@ def send_through(route, index, tokens, weight, repeated):
         outputs.append(replica.stage(inputs[-1]))
         inputs.append(outputs[-1].detach().requires_grad_())  # only values cross a link: sharding/codecs/
     loss = nn.functional.cross_entropy(inputs[-1].flatten(0, 1), tokens[:, 1:].flatten())
-    (weight * loss).backward()  # its share of the step, whoever computes it: actors/shards/shard.py
+    (weight * loss).backward()  # its share of the step's tokens, whoever computes it: actors/shards/shard.py
     for stage, replica in reversed(list(enumerate(route))):
         # A stage that has counted the microbatch before only passes its gradient on.
         parameters = [] if stage in repeated else list(replica.stage.parameters())
