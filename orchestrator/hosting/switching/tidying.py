@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from actors.participant.storage.agreed_file import requested_commits
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.names import CheckpointId
@@ -13,6 +14,8 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.folder.settings import as_noticed
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import pinned_checkpoints
+from orchestrator.hosting.log.head import stored_head
+from orchestrator.hosting.log.run_rules import commit_of
 from orchestrator.hosting.versions.room import DATA
 
 
@@ -20,6 +23,7 @@ class Tidying:
     """Deletes outdated checkpoints of which this lab has no data. Only a run can tell whether data may go."""
 
     def __init__(self, folder: Path) -> None:
+        self._folder = folder
         self._store = Store.open(str(folder / KEPT))
         self._seen: list[CheckpointId] = []
 
@@ -34,9 +38,16 @@ class Tidying:
         policy = RetentionPolicy(max(2, rules.keep_last), rules.keep_every_n, 3600 * rules.keep_hours)
         pinned = pinned_checkpoints(notice.versions)
         first = notice.versions[-1].first_timeline
+        wanted = self._wanted_commits()
         for id in outdated(recent_catalog(store, policy), policy, now):
-            is_needed = id == rules.resumed or id.folder in pinned or id.timeline < first
+            is_needed = id == rules.resumed or id.folder in pinned or id.timeline < first or id.commit in wanted
             if not is_needed and not any(path.endswith(DATA) for path in store.files(id.folder)):
                 store.delete([id.manifest])  # a reader must not take the rest for a checkpoint
                 store.delete_folder(id.folder)
         self._seen = ids
+
+    def _wanted_commits(self) -> set[int | None]:
+        """Return those to which the trustees may send the training back. Only a lab with the manifest can sign that."""
+        requested = requested_commits(self._folder)  # first, since a request leaves it once it is agreed
+        head = stored_head(self._folder)
+        return {*requested, *map(commit_of, head.state.run_settings if head else ())}
