@@ -123,6 +123,8 @@ class Duties:
         self._first_entry: int | None = None
         self.offered: list[Bundle] = []
         """The tokens of the version that the host gathers people for. The log does not have them yet."""
+        self.needed: set[CheckpointId] = set()
+        """Further checkpoints whose small files the courier copies, besides the versions and the newest two."""
 
     @property
     def entry(self) -> int:
@@ -203,7 +205,7 @@ class Duties:
             return False
         is_kept = club is not None and club.notice.settings.get("checkpoint.keepers")
         if club is not None and is_kept and not has_run and self._is_due("whole", WHOLE_S):
-            return self.courier.round(addresses, _pinned(club.notice))
+            return self.courier.round(addresses, _pinned(club.notice) | self.needed)
         return self.courier.round(addresses)
 
     def carry_all(self, addresses: Sequence[str]) -> None:

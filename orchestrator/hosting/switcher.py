@@ -16,6 +16,7 @@ from typing import NoReturn
 
 from actors.limits.allowance import LEAVE
 from actors.transport.security.identity import Identity
+from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.greeting import Greeter
@@ -25,6 +26,7 @@ from orchestrator.hosting.folder.start import printable, take_over_folder
 from orchestrator.hosting.folder.stored_state import keep_notice, mark_finished, standing_of
 from orchestrator.hosting.folder.version_results import is_last
 from orchestrator.hosting.formats.labs import SignedCut
+from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.job_end import WITNESSES, nothing_left, tell_of_end
 from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.switching import rule
@@ -252,8 +254,9 @@ class SwitchingLab:
                     self._say_goodbye()
                     note_stopped(self._folder, system.place)
                     raise NothingToDoError(stopped)
-                tidy(self._notice, now)
                 effects = self._effects()
+                duties.needed = _needed_checkpoints(self._notice, effects)
+                tidy(self._notice, now, duties.needed)
                 if any(isinstance(effect, rule.Start) for effect in effects):
                     return
                 self._wait(effects)
@@ -471,6 +474,18 @@ class SwitchingLab:
         club = ClubFolder.at(self._folder)
         assert club is not None
         return club
+
+
+def _needed_checkpoints(notice: Notice, effects: Sequence[rule.Effect]) -> set[CheckpointId]:
+    """Return those with which the present run and the next one begin. After a rollback, given-up ones are newer."""
+    needed = set()
+    if (commit := notice.settings.get("checkpoint.resume_commit")) is not None:
+        needed.add(CheckpointId(notice.settings.get("checkpoint.resume_timeline") or 0, commit))
+    for effect in effects:
+        if isinstance(effect, rule.Switch):
+            with contextlib.suppress(ValueError):  # another lab may name any numbers
+                needed.add(CheckpointId(effect.checkpoint.timeline, effect.checkpoint.commit))
+    return needed
 
 
 def _has_other_labs(charters: Sequence[Charter]) -> bool:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.switching.story import Strike
+from orchestrator.simulation.life.labs.story import NAMES, Blow, Lab
+from tests.integration.switching.story import SLOW, Strike
 from tests.integration.test_steering_with_cuts import (
     FOR_GOOD_S,
     Steered,
@@ -31,3 +32,31 @@ def test_a_lab_keeps_the_manifest_of_the_chosen_checkpoint_which_the_hand_over_m
             typed(player, lab, "checkpoint.resume_commit=10")
         player.play_until(lambda: len(player.trained) == 5)
         assert newest_run(player).checkpoint.first_commit == 10
+
+
+def test_a_returning_lab_gets_the_manifest_with_which_the_cut_has_begun_although_two_are_newer() -> None:
+    labs = tuple(Lab(name, ranks=2, speed=SLOW) for name in NAMES[:5])
+    strikes = Strike("centre", 2, away_s=FOR_GOOD_S), Strike("west", 11, away_s=FOR_GOOD_S)
+    with begun(Steered(33, strikes, labs, steps=200, settings=("checkpoint.keep_last=2",))) as player:
+        player.play_until(lambda: len(player.trained) == 3)
+        for lab in ("north", "east", "south"):
+            typed(player, lab, "checkpoint.resume_commit=10")
+        east = player.world.machines["east"]
+        player.play_until(lambda: east.state is not None and east.state.applied_settings)
+        player.strike(Strike("east", 0, Blow.KILL, away_s=FOR_GOOD_S))
+        player.jobs["centre"].submit(0.0)
+        player.play_until(lambda: len(player.trained) == 4)
+        assert newest_run(player).checkpoint.first_commit == 10
+
+
+def test_a_returning_lab_gets_the_manifest_to_which_the_run_has_rolled_back_although_two_are_newer() -> None:
+    story = Steered(34, (Strike("west", 2, away_s=FOR_GOOD_S),), steps=200, settings=("checkpoint.interval=5",))
+    with begun(story) as player:
+        player.play_until(lambda: player.step > 15)
+        for lab in ("north", "east", "south"):
+            typed(player, lab, "checkpoint.resume_commit=5")
+        player.play_until(lambda: player.lost_steps)
+        player.strike(Strike("east", 0, Blow.KILL, away_s=FOR_GOOD_S))
+        player.jobs["west"].submit(0.0)
+        player.play_until(lambda: len(player.trained) == 3)
+        assert newest_run(player).checkpoint.first_commit == 5

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
 
 from actors.participant.storage.agreed_file import requested_commits
@@ -27,8 +28,8 @@ class Tidying:
         self._store = Store.open(str(folder / KEPT))
         self._seen: list[CheckpointId] = []
 
-    def look(self, notice: Notice, now: float) -> None:
-        """Tidy up if a checkpoint has come. Raises OSError, StoreError."""
+    def look(self, notice: Notice, now: float, needed: Collection[CheckpointId]) -> None:
+        """Tidy up if a checkpoint has come. Those of `needed` stay. Raises OSError, StoreError."""
         store = self._store
         ids = sorted(checkpoint_ids(store))
         if ids == self._seen:
@@ -40,7 +41,7 @@ class Tidying:
         first = notice.versions[-1].first_timeline
         wanted = self._wanted_commits()
         for id in outdated(recent_catalog(store, policy), policy, now):
-            is_needed = id == rules.resumed or id.folder in pinned or id.timeline < first or id.commit in wanted
+            is_needed = id in needed or id.folder in pinned or id.timeline < first or id.commit in wanted
             if not is_needed and not any(path.endswith(DATA) for path in store.files(id.folder)):
                 store.delete([id.manifest])  # a reader must not take the rest for a checkpoint
                 store.delete_folder(id.folder)
