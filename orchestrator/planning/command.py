@@ -30,6 +30,7 @@ from orchestrator.planning.offers import is_exact_pretraining
 from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.plan_text import best_settings, export_note, notes, reason, render_plan
 from orchestrator.planning.progress import Notify, shown_progress, silent
+from orchestrator.planning.queue_gain import can_switch
 from orchestrator.planning.run_plan import RunPlan, plan_run
 from orchestrator.planning.unused_settings import unused_settings
 from orchestrator.planning.worth.reached_loss import priced
@@ -93,6 +94,8 @@ def make_plan(
     # A founding gives each stage at least the replicas that the labs have asked for.
     are_labs = listed is not None and is_consortium(config, listed) and is_exact_pretraining(config)
     replicas = config.layout.replicas if are_labs and "layout.replicas" in {*kept, *(given or ())} else 1
+    if listed and are_labs and config.layout.majority_cuts and can_switch(config, listed):
+        kept |= {"averaging.interval", "averaging.bits"}  # a founding with cuts refuses local steps
     plan = plan_run(
         config, listed, tokens, measured, kept, given, in_bf16, fastest=fastest, notify=notify, fewest_replicas=replicas
     )

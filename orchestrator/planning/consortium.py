@@ -21,7 +21,7 @@ from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import USUAL_TIME_SHARE as USUAL_TIME_SHARE
 from orchestrator.planning.machines.participant import PlannedParticipant, states_time_shares, time_shares
 from orchestrator.planning.progress import Notify, silent
-from orchestrator.planning.queue_gain import Switching, can_switch, switching
+from orchestrator.planning.queue_gain import Switching, has_cuts, switching
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import averagings
@@ -41,7 +41,7 @@ class Queues:
     is_assumed: bool
     """Whether the file states no share, so that each lab has `USUAL_TIME_SHARE`."""
     overlap: float
-    """The share of the best layout's speed that is left if the labs' queues are independent."""
+    """The share of the speed that is left if the labs' queues are independent."""
     gain: float
     gain_if_aligned: float
     """The gain if the labs reserve the same hours."""
@@ -72,7 +72,7 @@ class LabsOutlook:
     """The first lines of a plan for several labs."""
 
     labs: int
-    """The number of labs that the best layout uses."""
+    """The number of labs that the best layout uses. With cuts, it and the days are those of `Switching.first_cut`."""
     days: float
     alone: LabAlone | None = None
     """The soonest that one lab reaches the same loss. None if the model fits no lab."""
@@ -85,6 +85,8 @@ class LabsOutlook:
     whole_replicas: WholeReplicas | None = None
     """None if fewer than two machines can hold the model."""
     jobs: LabJobs | None = None
+    switching: Switching | None = None
+    """As in `queues`, but also if the model fits no lab."""
 
 
 def is_consortium(config: RunConfig, machines: Sequence[PlannedParticipant]) -> bool:
@@ -99,21 +101,26 @@ def labs_outlook(plan: RunPlan, notify: Notify = silent) -> LabsOutlook | None:
         return None
     members = set(plan.best.members)
     labs = sum(not members.isdisjoint(site) for site in sites_of(plan.participants))
-    days = plan.seconds(plan.best) / DAY_S
+    best_days = days = plan.seconds(plan.best) / DAY_S
     shares = time_shares(plan.participants)
     overlap = _speed_with_queues(plan.participants, plan.best.layout.groups, shares)
+    aligned = min(shares[number] for number in members)
+    speed = 1.0
     with_cuts = None
-    if (
-        plan.config.layout.majority_cuts
-        and plan.best.layout.replicas == 1
-        and can_switch(plan.chosen, plan.participants)
-    ):
+    if has_cuts(plan):
         notify("Planning a cut for each majority")
         with_cuts = switching(plan)
         overlap = with_cuts.speed
+        aligned = with_cuts.aligned_speed
+        if first := with_cuts.first_cut:
+            labs = first.labs
+            speed = first.speed
+            days = plan.tokens / plan.best.tokens * first.step_s / DAY_S
     notify("Planning whole replicas")
     jobs = lab_jobs(plan, with_cuts.notice_s if with_cuts else 0)
-    outlook = LabsOutlook(labs, days, whole_replicas=_whole_replicas(plan, overlap), jobs=jobs)
+    outlook = LabsOutlook(
+        labs, days, whole_replicas=_whole_replicas(plan, speed * overlap), jobs=jobs, switching=with_cuts
+    )
     notify("Planning one lab alone")
     found = [(alone, site) for site in _strongest_sites(plan) if (alone := _site_alone(plan, site, keeps_run=False))]
     if not found:
@@ -123,19 +130,20 @@ def labs_outlook(plan: RunPlan, notify: Notify = silent) -> LabsOutlook | None:
     if same_run is not None and same_run.days < alone.days:
         alone = same_run
     queued_days_alone = min(alone.days / shares[site[0]], *(own.days / shares[other[0]] for own, other in found))
+    days_to_loss = best_days / speed  # the lab alone aims at the loss of the best layout
     queues = Queues(
         is_assumed=not states_time_shares(plan.participants),
         overlap=overlap,
-        gain=queued_days_alone / days * overlap,
-        gain_if_aligned=queued_days_alone / days * min(shares[number] for number in members),
+        gain=queued_days_alone / days_to_loss * overlap,
+        gain_if_aligned=queued_days_alone / days_to_loss * aligned,
         switching=with_cuts,
     )
     return replace(
         outlook,
         alone=alone,
-        gain=alone.days / days,
+        gain=alone.days / days_to_loss,
         alone_same_run=same_run,
-        gain_same_run=same_run.days / days if same_run else None,
+        gain_same_run=same_run.days / days_to_loss if same_run else None,
         queues=queues,
     )
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from orchestrator.planning.consortium import USUAL_TIME_SHARE, LabsOutlook, Queues, WholeReplicas
 from orchestrator.planning.lab_alone import LabAlone
 from orchestrator.planning.lab_jobs import LabJobs
+from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.layouts.state_times import DISK_BYTES_PER_S
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.majority_cuts import MOST_LABS
@@ -21,11 +22,11 @@ WORTH_TELLING = 1.02
 _WORTH_A_CLUB = 1.5
 """Below this gain, the plan says that the cards of several labs are poorly used."""
 _MOSTLY = 0.6
+_UNEQUAL = 1.9
 
 
 def labs_rows(plan: RunPlan, outlook: LabsOutlook) -> Iterator[tuple[str, str]]:
     """Yield the label and the text of each line with which the plan of several labs begins."""
-    best = plan.best
     queues = outlook.queues
     if queues is None or queues.is_assumed:
         yield "Gain", _gain(outlook)
@@ -34,17 +35,9 @@ def labs_rows(plan: RunPlan, outlook: LabsOutlook) -> Iterator[tuple[str, str]]:
     else:
         yield "Gain", _queues(plan, queues)
         yield "Without queues", _gain(outlook)
-    if plan.config.layout.majority_cuts and queues is not None:
-        yield "Cuts", _cuts(queues.switching)
-    together = (
-        f"{days_text(outlook.days)} for {count(plan.tokens)} tokens, with {outlook.labs} of the labs at "
-        f"{count(best.tokens_per_s)} tokens/s."
-    )
-    if unpriced := unpriced_settings(plan.chosen, best.layout.stages):
-        together += f" {not_priced_sentence(unpriced)}"
-    elif best.token_factor >= WORTH_TELLING:
-        together += f" Its loss penalty costs {best.token_factor:.2f} times the tokens, which the gain includes."
-    yield "Together", together
+    if plan.config.layout.majority_cuts:
+        yield "Cuts", _cuts(outlook.switching)
+    yield "Together", _together(plan, outlook)
     if outlook.jobs is not None:
         yield "Jobs", _jobs(outlook.jobs)
     if outlook.alone is not None:
@@ -68,6 +61,24 @@ def _gain(outlook: LabsOutlook) -> str:
         text += f" If that lab had to keep this model and this batch, it would be {outlook.gain_same_run:.2f}."
     if outlook.gain < 1:
         text += " Training together does not pay."
+    return text
+
+
+def _together(plan: RunPlan, outlook: LabsOutlook) -> str:
+    best = plan.best
+    cut = outlook.switching.first_cut if outlook.switching else None
+    tokens_per_s = best.tokens / cut.step_s if cut else best.tokens_per_s
+    token_factor = (cut or best).token_factor
+    text = (
+        f"{days_text(outlook.days)} for {count(plan.tokens)} tokens, with {outlook.labs} of the labs at "
+        f"{count(tokens_per_s)} tokens/s."
+    )
+    if cut:
+        text += f" That is their fastest cut, which is {cut.speed:.2f} times as fast as the best layout without cuts."
+    if unpriced := unpriced_settings(plan.chosen, best.layout.stages):
+        text += f" {not_priced_sentence(unpriced)}"
+    elif token_factor >= WORTH_TELLING:
+        text += f" Its loss penalty costs {token_factor:.2f} times the tokens, which the gain includes."
     return text
 
 
@@ -95,23 +106,31 @@ def _reasons(plan: RunPlan, queues: Queues) -> Iterator[str]:
     if queues.switching is not None:
         if queues.switching.training_share < _MOSTLY:
             yield f"enough labs have their cards for only {share(queues.switching.training_share)} of the time"
+        if queues.switching.needed_limit is not None:
+            yield "layout.max_model_share leaves some majorities without a cut"
     elif queues.overlap < _MOSTLY:
         has_choice = not plan.config.layout.majority_cuts and can_switch(plan.chosen, plan.participants)
         yield "the run waits for absent labs" + " (see layout.majority_cuts)" * has_choice
-    if speed_limit(plan.best).kind is LimitKind.LINK:
+    cuts_wait = queues.switching is not None and 2 * queues.switching.line_share > queues.switching.training_share
+    if cuts_wait or speed_limit(plan.best).kind is LimitKind.LINK:
         yield "the lines are too slow for these cards"
+    speeds = [sum(plan.participants[number].flops for number in site) for site in sites_of(plan.participants)]
+    if max(speeds) >= _UNEQUAL * min(speeds):
+        yield f"the cards of one lab are {max(speeds) / min(speeds):.1f} times as fast as those of another"
 
 
 def _cuts(switching: Switching | None) -> str:
     if switching is None:
         return (
             f"The gain does not count layout.majority_cuts. That needs 3 to {MOST_LABS} labs with one box each, exact "
-            "steps without replicas, the codec dense or quantized, and serve.after_training=false."
+            "steps without replicas, the codec dense or quantized, and serve.after_training=false. Found the club "
+            "with layout.majority_cuts=false."
         )
     if not switching.cuts:
         return " ".join(switching.shares)
+    cuts = f"one of {switching.cuts} cuts" if switching.cuts > 1 else "the only cut"
     return (
-        f"The labs that have cards train, if they are a majority and one of {switching.cuts} cuts fits them. That "
+        f"The labs that have cards train, if they are a majority and {cuts} fits them. That "
         f"holds for {share(switching.training_share)} of the time. A change of the cut takes "
         f"{duration(switching.switch_s)}, and jobs are assumed to last {JOB_HOURS} hours. {' '.join(switching.shares)}"
     )

@@ -64,7 +64,9 @@ def declared_offers(
 
 def gain_lines(config: RunConfig, offers: Sequence[DeclaredOffer], cut: Cut) -> Iterator[str]:
     """Yield the first lines of a plan whose layout is this cut. It searches the alternatives for seconds."""
-    config = replace(config, layout=cut.layout)
+    # With cuts, the labs do not train with the replicas of this one.
+    replicas = 1 if config.layout.majority_cuts else cut.layout.replicas
+    config = replace(config, layout=replace(cut.layout, replicas=replicas))
     machines = [offer.machine for offer in offers]
     groups = [
         tuple(number for number, offer in enumerate(offers) if cut.stages.get(offer.name) == stage)

@@ -15,6 +15,7 @@ import numpy as np
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.forecasts import RunLayout
 from orchestrator.planning.layouts.placement import stages_of
+from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.machines.participant import time_shares
 from orchestrator.planning.majorities.holdings import HoldingSearch, majority_of, members
@@ -66,6 +67,8 @@ class MajorityCut:
     """The time in which its labs start, and load their stages from their own disks."""
     fetch_s: float = 0.0
     """The further time if they begin with the checkpoint of a similar cut."""
+    waits_for_lines: bool = False
+    """Whether a line limits its speed, and not the cards."""
 
     @property
     def cost_s(self) -> float:
@@ -135,6 +138,11 @@ def share_lines(cuts: MajorityCuts) -> Iterator[str]:
         shares = ", ".join(f"{lab} {share(own)}" for lab, own in cuts.shares.items())
         yield f"Over all cuts, the labs may hold these shares of the model: {shares}."
         yield f"As few as {cuts.fewest_with_all} labs together have the whole model."
+        if unused := [lab for lab in cuts.shares if not any(lab in cut.labs for cut in cuts.cuts)]:
+            yield (
+                f"No cut has a stage for {all_names(unused)}. Such a lab still counts when the majorities are "
+                "planned, so leave it out of the participants file."
+            )
     if not cuts.without_cut:
         return
     labs = len(cuts.shares)
@@ -267,9 +275,9 @@ class _Planner:
                 return None
             seats.append(Seat(box.lab, box.machine.name, taken[box.machine.name], box.ranks.cards, degrees))
             taken[box.machine.name] += 1
-        return MajorityCut(
-            labs, layers, tuple(seats), planned.forecast.seconds + planned.saving_s, planned.token_factor
-        )
+        step_s = planned.forecast.seconds + planned.saving_s
+        waits_for_lines = speed_limit(planned).kind is LimitKind.LINK
+        return MajorityCut(labs, layers, tuple(seats), step_s, planned.token_factor, waits_for_lines=waits_for_lines)
 
     def _processor_degrees(self, box: LabBox) -> Degrees | None:
         """Return the simplest degrees that use most of a box's ranks."""

@@ -14,7 +14,7 @@ from actors.serving.drafts import MODEL_ACCEPTANCE
 from actors.steps.core.shard_jobs import JobKind
 from orchestrator.planning.chat_speed import Drafts, planned_drafts
 from orchestrator.planning.closed_run import differing_settings
-from orchestrator.planning.consortium import labs_outlook
+from orchestrator.planning.consortium import is_consortium, labs_outlook
 from orchestrator.planning.consortium_text import labs_rows, labs_settings
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.fitting import choice_sentence
@@ -26,6 +26,7 @@ from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
 from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.outlook_text import labelled_lines, outlook_table, verdict
 from orchestrator.planning.progress import Notify, silent
+from orchestrator.planning.queue_gain import has_cuts
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.traffic_settings import MANY_MACHINES, loss_costs
@@ -332,11 +333,22 @@ def notes(plan: RunPlan) -> list[str]:
     found += _short_rounds_note(plan)
     found += _more_machines_note(plan)
     found += _stand_in_notes(plan)
-    if layout.stages > 1:
-        found.append(f"As few as {layout.stages} people, one of each stage, together hold every layer.")
-    if layout.replicas == 1:
-        found.append("A stage with one replica has no copy: when that machine goes off, the run pauses.")
+    found += _holder_notes(plan)
     return [*found, *plan.ignored, *architecture_lines(plan.costs.model)]
+
+
+def _holder_notes(plan: RunPlan) -> Iterator[str]:
+    if is_consortium(plan.config, plan.participants) and has_cuts(plan):
+        yield (
+            "These layouts and settings are for layout.majority_cuts=false. With cuts, leave them out: the founding "
+            "chooses the layers and the degrees of each cut."
+        )
+        return
+    layout = plan.best.layout
+    if layout.stages > 1:
+        yield f"As few as {layout.stages} people, one of each stage, together hold every layer."
+    if layout.replicas == 1:
+        yield "A stage with one replica has no copy: when that machine goes off, the run pauses."
 
 
 def without_splitting(plan: RunPlan) -> Iterator[str]:

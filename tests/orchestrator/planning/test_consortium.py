@@ -25,6 +25,7 @@ from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.offers import Offer, chosen_cut, cut_stages
 from orchestrator.planning.plan_text import best_settings, notes
+from orchestrator.planning.queue_gain import planned_cuts
 from sharding.plan.gradient_sums import gradient_sums
 from sharding.plan.keeping import room_on_card
 from sharding.plan.partition import share
@@ -253,3 +254,50 @@ def test_the_plan_says_why_queues_do_not_pay(tmp_path, labs, reason):
 def test_no_gain_is_promised_from_cuts_that_a_founding_would_refuse(tmp_path):
     plan = plan_of(tmp_path, sites(4, more="time_share: 0.7, "), *CUTS, "codec.name=transform", "codec.ratio=4")
     assert labs_outlook(plan).queues.switching is None and "does not count" in first_lines(plan)["Cuts"]
+
+
+def unequal(*labs):
+    """Return a file of sites, each of which is given as its share of time and its box."""
+    line = "up_mbps: 10000, down_mbps: 10000, round_trip_ms: 20"
+    rows = (
+        f"- {{name: {name}, {line}, time_share: {time_share}, machines: [{box}]}}\n"
+        for name, (time_share, box) in zip("abcd", labs, strict=False)
+    )
+    return f"sites:\n{''.join(rows)}"
+
+
+def test_the_plan_counts_the_cuts_although_replicas_with_local_steps_would_be_faster(tmp_path):
+    (tmp_path / "labs.yaml").write_text(sites(4, 1000, "time_share: 0.7, ", "{gpu: h100, gpus: 2}"))
+    plan = make_plan(load(None, [*RUN, *CUTS]), str(tmp_path / "labs.yaml"), 0, CUTS, given=())
+    assert not plan.chosen.averaging.has_local_steps and "65.2 % of the time" in first_lines(plan)["Cuts"]
+    assert "layout.majority_cuts=false" in notes(plan)[-1] and "people" not in " ".join(notes(plan))
+
+
+def test_the_days_and_the_gain_without_queues_are_those_of_the_cut_that_trains(tmp_path):
+    plan = plan_of(tmp_path, unequal((0.7, "{gpu: h100, gpus: 2}"), *[(0.7, BOX)] * 2), *CUTS)
+    outlook = labs_outlook(plan)
+    first = planned_cuts(plan).cuts[0]
+    steps = plan.tokens / plan.best.tokens
+    assert outlook.switching.first_cut and outlook.days == pytest.approx(steps * first.step_s / 86_400)
+    assert outlook.gain == pytest.approx(outlook.alone.days / outlook.days, rel=0.02)
+    rows = dict(labs_rows(plan, outlook))
+    assert "their fastest cut" in rows["Together"] and "times as fast as those of another" in rows["Gain"]
+    assert "layout.max_model_share leaves some majorities without a cut" in rows["Gain"]
+
+
+def test_labs_that_reserve_the_same_hours_go_on_without_one_that_rarely_has_cards(tmp_path):
+    queues = labs_outlook(plan_of(tmp_path, unequal(*[(0.7, BOX)] * 3, (0.01, BOX)), *CUTS)).queues
+    assert 1.5 * queues.gain < queues.gain_if_aligned < 3
+
+
+def test_the_cuts_are_shown_for_a_model_that_fits_no_lab(tmp_path, monkeypatch):
+    monkeypatch.setattr("orchestrator.planning.consortium.best_alone", lambda *_, **__: None)
+    rows = first_lines(plan_of(tmp_path, sites(4, more="time_share: 0.7, "), *CUTS))
+    assert "No lab can" in rows["Gain"] and "may hold these shares" in rows["Cuts"]
+
+
+def test_slow_lines_are_named_if_they_limit_the_cuts_but_not_the_best_layout(tmp_path):
+    with_h100s = (RUN_CONFIGS / "labs.participants.yml").read_text().replace("rtx-4090", "h100")
+    (tmp_path / "labs.yaml").write_text(with_h100s)
+    plan = make_plan(load(str(RUN_CONFIGS / "labs.yaml")), str(tmp_path / "labs.yaml"), 0, (), given=())
+    assert "hardly pays, because the lines are too slow" in first_lines(plan)["Gain"]

@@ -122,6 +122,11 @@ def test_no_limit_is_named_where_the_cards_are_too_small():
     assert "No higher" in list(share_lines(found))[-1]
 
 
+def test_a_lab_that_gets_no_stage_is_named():
+    found = majority_cuts(*club([[BOX]] * 3 + [[replace(BOX, gpus=1, memory_gib=1)]]))
+    assert "No cut has a stage for d. " in " ".join(share_lines(found))
+
+
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("stages_per_box", [1, 2])
 def test_a_tiny_model_is_cut_for_processors(ranks, stages_per_box):
