@@ -37,7 +37,7 @@ from orchestrator.hosting.founding.declarations import (
     write_for_mail,
 )
 from orchestrator.hosting.founding.joining import job_lines, plan_lines, prepare_box, store_founding
-from orchestrator.hosting.founding.majorities import found_with_cuts, second_identity
+from orchestrator.hosting.founding.majorities import found_with_cuts, lacking_for_cuts, second_identity
 from orchestrator.hosting.host import HostOptions, wish_of
 from orchestrator.hosting.host_drafts import RunDrafter
 from orchestrator.hosting.life.goals import Refusal, first_goal
@@ -125,6 +125,11 @@ def invite_labs(
                 file.write("".join(f"{ticket}\n" for ticket in tickets).encode())
         with atomic_write(training.folder / DECLARED / INVITED) as file:
             file.write("\n".join(lab.site.name for lab in (own, *others)).encode())
+    boxes = {lab.site.name: len(lab.boxes) for lab in labs}
+    if config.layout.majority_cuts and (
+        lack := lacking_for_cuts(with_own_store(config, training.folder), training, boxes)
+    ):
+        say(f"Warning: layout.majority_cuts needs {lack}. Otherwise add layout.majority_cuts=false to this command.")
     say(f"Send each lab its own file, like a password: {', '.join(map(str, written))}. It then runs, for example:")
     say(f"tessera join --ticket-file {written[0].name} --sites {shlex.quote(Path(sites).name)}")
     say(OWN_CORPUS)

@@ -51,7 +51,7 @@ def test_four_labs_approve_a_cut_for_each_three_within_their_shares(labs):
     ],
 )
 def test_labs_that_cannot_switch_are_told_how_to_found_with_one_cut(labs, machines, setting, need):
-    labs.invite(machines, *CUTS, setting)
+    assert f"Warning: layout.majority_cuts needs {need}." in labs.invite(machines, *CUTS, setting)
     for lab in list(machines)[1:]:
         labs.declare(lab)
     found = ["host", "--found", *(f"{lab}.declaration" for lab in list(machines)[1:])]
