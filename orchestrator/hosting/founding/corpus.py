@@ -88,6 +88,10 @@ def _why_refused(error: ValueError, config: RunConfig | None, notice: Notice) ->
             "of your copy of the host's validation data to `tessera join --approve`, or without a path if it has none."
         )
     why = str(error).partition(" Use the same data")[0].rstrip(".")
+    if why.endswith("the tokenizers differ"):
+        return (
+            f"{why}. Add data.tokenizer= and the path of your copy of the host's tokenizer to `tessera join --approve`."
+        )
     if is_mix:
         return (
             f"{why}. The run mixes {printable(version.data)}. Copy them again, or add data.mix= with the paths of your "

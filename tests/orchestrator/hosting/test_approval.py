@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 from rich.console import Console
+from tokenizers import ByteLevelBPETokenizer
 
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.hosting.folder.stored_state import APPROVED, is_unconfirmed, keep_notice, standing_of
@@ -156,6 +157,19 @@ def test_a_labs_copy_of_the_corpus_is_checked_on_its_login_node(labs):
     assert labs.job_config("C").data.source == "none" and is_ready(labs, "C")
     (labs.mail / "copy.txt").unlink()
     assert "copy.txt" in labs.run("B", *approve, code=2)
+
+
+def test_a_lab_that_lacks_the_hosts_tokenizer_is_told_to_name_it(labs):
+    tokenizer = ByteLevelBPETokenizer()
+    tokenizer.train_from_iterator(["Lab has cards on day"] * 9, show_progress=False, special_tokens=["<|endoftext|>"])
+    tokenizer.save(str(labs.mail / "tokenizer.json"))
+    labs.invite(THREE, "data.tokenizer=tokenizer.json")
+    for lab in "BC":
+        labs.declare(lab, "data.source=corpus.txt")
+    approve = ["join", "--approve", FOUNDING, "--code"]
+    approve.append(code_in(labs.run("A", "host", "--found", "B.declaration", "C.declaration")))
+    assert "Add data.tokenizer=" in labs.run("B", *approve, code=2)
+    assert "has the run's fingerprint" in labs.run("B", *approve, "data.tokenizer=tokenizer.json")
 
 
 @pytest.mark.parametrize("declared", [[], ["data.validation=other"]], ids=["none", "another"])
