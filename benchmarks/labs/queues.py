@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
@@ -12,7 +12,7 @@ from statistics import fmean
 import yaml
 
 from benchmarks.labs.predicted import CASES, LLAMA, outlook_of, planned
-from benchmarks.labs.replay import Outcome, Replay
+from benchmarks.labs.replay import RESTART_S, Outcome, Replay
 from benchmarks.labs.schedulers import DrawnQueue, Scheduler, TracedQueue, read_trace
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -84,7 +84,15 @@ class Club:
         seconds = max(own[-1][1] for own in periods.values())
         best_share = max(sum(end - start for start, end in own) for own in periods.values()) / seconds
         queues = {lab: TracedQueue(own, self.notice_s) for lab, own in periods.items()}
-        return self.replayed(queues, seconds, best_share)
+        gain, outcome = self.replayed(queues, seconds, best_share)
+        if not outcome.learned:
+            first = self.cuts.cuts[0]
+            minutes = (RESTART_S + first.start_s + first.step_s + self.notice_s) / 60
+            sys.stderr.write(
+                f"Nothing was trained. The first step needs jobs of all {len(first.labs)} labs of the first cut at "
+                f"once, for more than {minutes:.0f} minutes.\n"
+            )
+        return gain, outcome
 
 
 def _figures(gain: float, outcome: Outcome) -> dict[str, float]:
@@ -96,15 +104,24 @@ def _figures(gain: float, outcome: Outcome) -> dict[str, float]:
     }
 
 
+def lab_lines(trace: Mapping[str, Sequence[tuple[float, float]]]) -> Iterator[str]:
+    """Yield how much of the replayed time each lab has its cards. A misspelt name shows here."""
+    used = list(trace.values())[: 6 if len(trace) >= 6 else 4]
+    seconds = max(own[-1][1] for own in used) - min(own[0][0] for own in used)
+    for number, (lab, own) in enumerate(trace.items()):
+        jobs = f"Lab {lab!r}: {len(own):,} {'job' if len(own) == 1 else 'jobs'}"
+        if number >= len(used):
+            yield f"{jobs}, left out."
+            continue
+        share = sum(end - start for start, end in own) / seconds
+        yield f"{jobs}, for {100 * share:.0f} % of the time{', only among six labs' if number >= 4 else ''}."
+
+
 def _traced(folder: Path, path: Path) -> dict[str, float]:
     trace = {lab: own for lab, own in read_trace(path).items() if any(end > start for start, end in own)}
     if len(trace) < 4:
         raise ConfigError(f"The trace {path} needs the jobs of four labs or more, and has {len(trace)}.")
-    seconds = max(own[-1][1] for own in trace.values())
-    for number, (lab, own) in enumerate(trace.items()):  # a misspelt name shows here
-        share = sum(end - start for start, end in own) / seconds
-        use = "" if number < 4 else ", only among six labs" if number < 6 <= len(trace) else ", left out"
-        sys.stderr.write(f"Lab {lab!r}: {len(own):,} jobs, for {100 * share:.0f} % of the time{use}.\n")
+    sys.stderr.writelines(f"{line}\n" for line in lab_lines(trace))
     figures = _figures(*Club.of(folder, 4).with_trace(trace))
     if len(trace) >= 6:
         figures["six_labs_gain_queues"], _ = Club.of(folder, 6).with_trace(trace)

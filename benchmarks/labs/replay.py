@@ -132,7 +132,9 @@ class Replay:
         now = self._now
         run = self._run
         is_calm = now > self._changed_at + rule.ABSENT_S + RESTART_S
-        due = [end, now + (CALM_S if is_calm else rule.BEAT_S)]
+        due = [end]
+        if any(lab.idle is not None for lab in self._labs.values()):  # otherwise there is no rule to ask
+            due.append(now + (CALM_S if is_calm else rule.BEAT_S))
         if run.phase in (_Phase.STARTING, _Phase.SAVING):
             due.append(run.until)
         for lab in self._labs.values():

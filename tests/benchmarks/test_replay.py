@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.labs.queues import Club, lab_lines
 from benchmarks.labs.replay import Replay
 from benchmarks.labs.schedulers import DrawnQueue, TracedQueue, read_trace
 from orchestrator.config.loading import load
@@ -68,3 +69,18 @@ def test_a_wrong_row_of_a_trace_is_named(tmp_path, row):
     (tmp_path / "jobs.csv").write_text(f"a,0,1\n{row}\n")
     with pytest.raises(ConfigError, match="line 2"):
         read_trace(tmp_path / "jobs.csv")
+
+
+def test_a_stray_row_long_before_the_jobs_changes_neither_the_shares_nor_the_gain():
+    day = [(0.0, 24.0 * HOUR_S)]
+    late = [(start + 2e9, end + 2e9) for start, end in day]
+    club = Club(CONFIG, replace(CUTS, shares=dict.fromkeys("abcd", 0.5)), 180.0, 0.0, NOTICE_S)
+    trace = dict.fromkeys("abcd", late) | {"e": day}
+    assert list(lab_lines(trace))[3:] == ["Lab 'd': 1 job, for 100 % of the time.", "Lab 'e': 1 job, left out."]
+    assert club.with_trace(trace)[0] == pytest.approx(club.with_trace(dict.fromkeys("abcd", day))[0])
+
+
+def test_a_trace_in_which_the_labs_never_all_meet_says_why_nothing_trains(capsys):
+    club = Club(CONFIG, replace(CUTS, shares=dict.fromkeys("abcd", 0.5)), 180.0, 0.0, NOTICE_S)
+    gain, _ = club.with_trace({lab: [(0.0, HOUR_S)] for lab in "abc"} | {"d": [(2.0 * HOUR_S, 3.0 * HOUR_S)]})
+    assert gain == 0 and "needs jobs of all 4 labs of the first cut at once" in capsys.readouterr().err
