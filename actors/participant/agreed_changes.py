@@ -10,6 +10,7 @@ from actors.participant.storage.agreed_file import Agreed, requested_commits
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.core.steering_rules import commit_to_return_to, is_valid, owners_changes
 from actors.steps.core.step_state import StepContext
+from checkpoint.format.names import CheckpointId
 
 LOOK_S = 2.0
 
@@ -37,6 +38,10 @@ class AgreedChanges:
         due = map(self._agreed.order, range(owners_changes(context.decision), len(self._agreed.changes)))
         agreed = (commit_to_return_to(context, order) for order in due if order is not None)
         return self._requested | {commit for commit in agreed if commit is not None}
+
+    def is_abandoned(self, id: CheckpointId) -> bool:
+        """Whether the training has returned to a commit before this checkpoint, before the present run."""
+        return any(id.timeline < timeline and commit < id.commit for timeline, commit in self._agreed.branches)
 
     async def follow(self, context: StepContext, give: Callable[[ChangeOrder], None]) -> None:
         """Give the next order again and again until it is decided, since a voter that restarts forgets it."""

@@ -124,6 +124,8 @@ class KeepingDriver:
         """This member's disk as of the last scan, which the keeper hears of only after the look."""
         self.wanted_commits: Callable[[StepContext], set[int]] = lambda context: set()
         """Returns the commits to which the trustees may send the run back."""
+        self.is_abandoned: Callable[[CheckpointId], bool] = lambda id: False
+        """Returns whether an earlier cut has given a checkpoint up, which then must not displace a valid one."""
         self._arrived: list[StoreFile] = []
         self._needed: list[tuple[CheckpointId, int]] = []
         self._woken = asyncio.Event()
@@ -240,7 +242,7 @@ class KeepingDriver:
     def _may_exist(self, id: CheckpointId) -> bool:
         resumed = self._rules.resumed
         if resumed is not None and (id <= resumed or not self._continues):
-            return id <= resumed
+            return id == resumed or (id < resumed and not self.is_abandoned(id))
         return self._context.may_exist((id.timeline, id.commit))
 
     def _work(self, arrived: Sequence[StoreFile], named: dict[CheckpointId, str], run: RunState) -> str:

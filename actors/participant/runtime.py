@@ -368,6 +368,7 @@ class ParticipantRuntime:
             checkpoints.keeping = self.keeping = KeepingDriver(spec, context, person, self._peers.send, report)
             if agreed is not None:
                 self.keeping.wanted_commits = agreed.wanted_commits
+                self.keeping.is_abandoned = agreed.is_abandoned
             self._spawn(self.keeping.keep())
         if admissions.is_needed:
             self._spawn(AdmissionDriver(spec, admissions, context, credential, self.handle, report).run())

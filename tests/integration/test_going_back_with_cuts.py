@@ -60,3 +60,14 @@ def test_a_returning_lab_gets_the_manifest_to_which_the_run_has_rolled_back_alth
         player.jobs["west"].submit(0.0)
         player.play_until(lambda: len(player.trained) == 3)
         assert newest_run(player).checkpoint.first_commit == 5
+
+
+def test_checkpoints_that_an_earlier_cut_has_given_up_do_not_count_as_kept() -> None:
+    with begun(Steered(35, steps=200, settings=("checkpoint.interval=5",))) as player:
+        player.play_until(lambda: player.step > 15)
+        for lab in ("north", "east", "south"):
+            typed(player, lab, "checkpoint.resume_commit=5")
+        player.play_until(lambda: player.lost_steps and player.step > 5)
+        player.strike(Strike("west", 0, away_s=FOR_GOOD_S))
+        player.play_until(lambda: len(player.trained) == 2 and player.step > 12)
+        assert offered_steps(player, "east") == [5, newest_run(player).checkpoint.first_commit, 10]

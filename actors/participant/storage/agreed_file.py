@@ -32,6 +32,8 @@ class Agreed:
     scores: dict[str, int] = field(default_factory=dict)
     """The number of scores that each standing grant allows, by the grant's id."""
     version: Literal[1] = 1
+    branches: tuple[tuple[int, int], ...] = ()
+    """The newest timelines up to the run's first, each with the commit at which it has left the earlier ones."""
 
     @staticmethod
     def read(folder: Path, run: int) -> Agreed:

@@ -136,9 +136,10 @@ class ClubState:
 
     @property
     def agreed(self) -> Agreed:
-        """What the members' participants need to know of `settings` and `scores`."""
+        """What the members' participants need to know of `settings`, `scores` and `branches`."""
         changes = tuple((change.settings, Intention((change,)).digest) for change in self.run_settings)
-        return Agreed(self.notice.first_timeline, changes, {budget.grant: budget.tokens for budget in self.scores})
+        scores = {budget.grant: budget.tokens for budget in self.scores}
+        return Agreed(self.notice.first_timeline, changes, scores, branches=self.branches)
 
     def outcome(self, intention: str) -> Settled | None:
         """Return what has last become of the intention with this hash, if that was recently."""
