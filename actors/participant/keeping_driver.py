@@ -38,6 +38,7 @@ from actors.steps.core.state_deadlines import load_allowance_s
 from actors.steps.core.step_state import StepContext
 from actors.steps.state_transfer.download import FILE_CHUNK_BYTES
 from actors.steps.state_transfer.messages import StateChunk
+from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy
@@ -328,7 +329,9 @@ class KeepingDriver:
         # Readers take the best checkpoint from the manifest. This member's decision may be older or newer than that.
         bests = (one.best for id, one in folder.manifests.items() if id in (run.newest, run.whole))
         needed.update(best.checkpoint for best in bests if best and best.checkpoint)
-        spared = Spared(run.whole, needed | live_checkpoints(disks, run, rules), rules.first_timeline, rules.resumed)
+        live = needed | live_checkpoints(disks, run, rules)
+        abandoned = set(filter(self.is_abandoned, checkpoint_ids(folder.store)))
+        spared = Spared(run.whole, live, rules.first_timeline, rules.resumed, abandoned)
         completed = {*named, *filter(run.may_exist, checkpoints_with(Kind.MANIFEST, disks))}
         if named:
             has_advanced = self._context.step_id > self._first_step_id and self._context.held.commit >= 0

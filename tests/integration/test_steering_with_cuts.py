@@ -13,6 +13,7 @@ import pytest
 
 from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import DECLARED_BOX, KEPT
+from checkpoint.catalog import checkpoint_ids
 from orchestrator.cli.stop import _club_with_cuts, stop_labs
 from orchestrator.cli.stored_status import stored_status
 from orchestrator.config.run_config import ConfigError
@@ -175,6 +176,7 @@ def test_the_trustees_go_back_to_a_checkpoint_of_an_earlier_cut_and_keep_their_s
         assert newest_run(player).steering.at(10).optimizer.lr == 0.02
         assert given_up not in offered_steps(player, "east")
         finish(player)
+        assert [id.commit for id in checkpoint_ids(player.world.machines["east"].store)] == [40, 30, 20]
     assert player.commits[9] == 1 and player.commits[10] == 2
 
 

@@ -40,6 +40,8 @@ class Spared:
     """The first timeline of the run. Checkpoints of earlier timelines were written by other runs."""
     resumed: CheckpointId | None = None
     """The checkpoint with which the run has begun."""
+    abandoned: Collection[CheckpointId] = ()
+    """The checkpoints of earlier cuts that the training has given up. They go as the run's own do."""
 
     def continues(self, id: CheckpointId) -> bool:
         """Whether a checkpoint is the run's own, or one that has led to its beginning."""
@@ -313,7 +315,7 @@ class KeptFolder:
         A manifest alone replaces nothing, since the disks that had its data may be lost.
         """
         older = (id for id in checkpoint_ids(self.store) if spared.whole is not None and id < spared.whole)
-        return {id for id in older if spared.continues(id) and id not in spared.live}
+        return {id for id in older if (spared.continues(id) or id in spared.abandoned) and id not in spared.live}
 
     def good(self) -> list[CheckpointId]:
         """Return the checkpoints that have all their small files here and have not diverged, the newest first."""
