@@ -275,8 +275,10 @@ class Duties:
             elif club.notice.host == self._folder.name:  # the guests' access key may not delete
                 self._forget_in_bucket(club.notice, store)
         self._read = read
-        waiting = (request.intention for request in ClubLog(self._folder, state, self._ordering.messages).waiting())
-        note_requested(self._folder, commits_to_return_to(state, waiting))
+        # An approved request counts too: it may wait long for a quorum that puts it into the log.
+        log = ClubLog(self._folder, state, self._ordering.messages)
+        asked = (request.intention for request in log.requests() if log.is_open(request))
+        note_requested(self._folder, commits_to_return_to(state, asked))
 
     def _forget_in_bucket(self, notice: Notice, store: Store) -> None:
         """A failure is told once. The next change in the club, or the next start, tries again."""

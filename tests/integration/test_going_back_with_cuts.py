@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from actors.participant.storage.agreed_file import requested_commits
 from orchestrator.simulation.life.labs.story import NAMES, Blow, Lab
 from tests.integration.switching.story import SLOW, Strike
 from tests.integration.test_steering_with_cuts import (
@@ -71,3 +72,18 @@ def test_checkpoints_that_an_earlier_cut_has_given_up_do_not_count_as_kept() -> 
         player.strike(Strike("west", 0, away_s=FOR_GOOD_S))
         player.play_until(lambda: len(player.trained) == 2 and player.step > 12)
         assert offered_steps(player, "east") == [5, newest_run(player).checkpoint.first_commit, 10]
+
+
+def test_the_chosen_checkpoint_stays_wanted_while_too_few_labs_run_to_put_the_consent_into_the_log() -> None:
+    with begun(Steered(36, steps=200, settings=("checkpoint.interval=2",))) as player:
+        world = player.world
+        player.play_until(lambda: player.step > 2)
+        for lab in ("south", "west"):
+            player.strike(Strike(lab, 0, Blow.KILL, away_s=FOR_GOOD_S))
+        for lab in ("north", "east", "south"):
+            typed(player, lab, "checkpoint.resume_commit=2")
+        until = world.now + 20
+        player.play_until(lambda: world.now > until)
+        east = world.machines["east"]
+        assert east.state is not None and not east.state.settings
+        assert requested_commits(east.folder) == {2}
