@@ -31,15 +31,13 @@ from orchestrator.simulation.life.labs.steering import SettingChange
 from orchestrator.simulation.life.labs.story import NAMES, Blow, Lab, LabsStory
 from orchestrator.simulation.life.machine import CLUB
 from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.simulation.strangers.tokens import OpenNumberedTokens
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
-from tests.integration.switching.story import SLOW, Story, Strike
+from tests.integration.switching.returns import with_garbage
+from tests.integration.switching.story import SAMPLES, SLOW, Story, Strike
 
 pytestmark = pytest.mark.slow
 
-SAMPLES = 4
-"""Those of one step."""
 FOR_GOOD_S = 10_000.0
 
 
@@ -66,9 +64,9 @@ class Returning(Player):
         else:
             super()._poll(job)
 
-    def _reached(self, step: int) -> None:
+    def _reached(self, step: int, *, is_meant: bool) -> None:
         self._may_lose = True
-        super()._reached(step)
+        super()._reached(step, is_meant=is_meant)
 
 
 @contextlib.contextmanager
@@ -77,13 +75,9 @@ def begun(story: Story, garbage: range | None = None) -> Iterator[Returning]:
     with LifeWorld(story.seed) as world:
         player = Returning(world, story)
         if garbage is not None:
-            world.tokens = lambda spec: OpenNumberedTokens(with_few_tokens(spec), garbage)
+            with_garbage(world, garbage)
         player.begin()
         yield player
-
-
-def with_few_tokens(spec: ParticipantSpec) -> ParticipantSpec:
-    return replace(spec, model=replace(spec.model, vocab_size=4))
 
 
 def newest_run(player: Player) -> ParticipantSpec:

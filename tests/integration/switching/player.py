@@ -14,11 +14,14 @@ from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import KEPT
+from actors.steps.consensus.decision import Decision
 from actors.steps.core import effects
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
+from checkpoint.storage.store import Store
 from orchestrator.hosting.folder.stored_state import FINISHED
 from orchestrator.hosting.formats.versions import Version
 from orchestrator.hosting.switching.progress import RunNotes
+from orchestrator.hosting.versions.room import DATA
 from orchestrator.simulation.life.audit import why_closed
 from orchestrator.simulation.life.labs.founding import RELAY, Founding
 from orchestrator.simulation.life.labs.jobs import Job, JobState
@@ -27,6 +30,7 @@ from orchestrator.simulation.life.labs.story import Blow, Lab
 from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.trustee.key_folder import local_keys
+from tests.integration.switching.returns import Returns
 from tests.integration.switching.story import LOST_LAB_WAIT_S, Story, Strike
 
 STALL_S = 180.0
@@ -34,6 +38,10 @@ STALL_S = 180.0
 LONGEST_S = 6000.0
 MOST_CHECKPOINTS = 6
 """The three that `checkpoint.keep_last` keeps, one under way, and those that a lab has yet to tidy."""
+MOST_WITH_DATA = 5
+MOST_WITHOUT_DATA = 4
+"""The limits after going back, besides the chosen checkpoint. Given-up ones stay until newer ones displace them, and a
+lab that waits from then on deletes no data, while the mail brings it the small files of further checkpoints."""
 
 
 class Player:
@@ -56,7 +64,9 @@ class Player:
         self._strikes = list(story.strikes)
         self._moments: set[str] = set()
         self._run: ParticipantSpec | None = None
-        self._slot = 0
+        self._decision: Decision | None = None
+        """The newest one of the newest run."""
+        self._returns = Returns(world, story, self.met, self.strike)
         self._may_lose = False
         self._moved_at = 0.0
         self._running: set[str] = set()
@@ -104,6 +114,7 @@ class Player:
             for job in self.jobs.values():
                 self._poll(job)
             self.change.poll()
+            self._returns.poll(self.step)
             self._disturb()
             self._check_progress()
 
@@ -184,9 +195,9 @@ class Player:
             if isinstance(effect, effects.ApplyUpdate):
                 self.world.problems.append(f"{home.name} trains in an earlier cut, although a later one has begun")
             return
-        if decision.slot > self._slot:
-            self._slot = decision.slot
-            self._reached(decision.step)
+        if decision.slot > (self._decision.slot if self._decision else 0):
+            self._reached(decision.step, is_meant=self._returns.explains(spec, decision, self._decision))
+            self._decision = decision
             if decision.record is not None and decision.record.tokens:
                 self.commits[decision.record.step] += 1
                 labs = frozenset(member.name.partition("-")[0] for member in decision.members)
@@ -200,12 +211,13 @@ class Player:
             self._moments.add("a new run")
             self.met.add("a switch")
         self._run = spec
-        self._slot = 0
-        self._reached(spec.checkpoint.first_commit)
+        self._decision = None
+        self._reached(spec.checkpoint.first_commit, is_meant=self._returns.explains_start(spec))
 
-    def _reached(self, step: int) -> None:
-        if step < self.step:
-            self.lost_steps += self.step - step
+    def _reached(self, step: int, *, is_meant: bool) -> None:
+        """`is_meant` says whether a spike or the trustees account for a return to this step."""
+        self.lost_steps += max(0, self.step - step)
+        if step < self.step and not is_meant:
             self.met.add("steps lost to a kill")
             if not self._may_lose:
                 self.world.problems.append(f"a notice has cost steps: the training returns from {self.step} to {step}")
@@ -252,18 +264,27 @@ class Player:
         """Whether the training has ended, and no job has cards. One that is queued then is cancelled by its lab."""
         return self.is_finished and all(job.state in (JobState.ENDED, JobState.QUEUED) for job in self.jobs.values())
 
+    def _keeps_too_many(self, store: Store) -> bool:
+        kept = checkpoint_ids(store)
+        if not (chosen := self._returns.agreed()):
+            return len(kept) > MOST_CHECKPOINTS
+        kept = [id for id in kept if id.commit not in chosen]
+        with_data = [id for id in kept if any(path.endswith(DATA) for path in store.files(id.folder))]
+        return len(with_data) > MOST_WITH_DATA or len(kept) - len(with_data) > MOST_WITHOUT_DATA
+
     def check_end(self) -> None:
         """Every step is committed, the labs' keys open the last checkpoint, and each lab keeps only the usual few."""
         world = self.world
         world.check()
+        self._returns.check_end()
         keys = []
         manifests = []
         for machine in world.machines.values():
             with machine.in_use():
                 keys += [stored.key for stored in local_keys()]
             manifests += [one.manifest for one in catalog(machine.store) if one.state is CheckpointState.GOOD]
-            if len(kept := checkpoint_ids(machine.store)) > MOST_CHECKPOINTS:
-                raise world.violation(f"{machine.name} keeps {[id.folder for id in kept]}")
+            if self._keeps_too_many(machine.store):
+                raise world.violation(f"{machine.name} keeps {[id.folder for id in checkpoint_ids(machine.store)]}")
         last = max(filter(None, manifests), key=lambda manifest: manifest.id)
         steps = next(reversed(world.runs.values()))[1].last_step
         if last.id.commit != steps or set(self.commits) != set(range(steps)):

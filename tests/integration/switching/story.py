@@ -10,6 +10,12 @@ from orchestrator.simulation.life.labs.story import CHANGES, NAMES, Blow, Lab, L
 STEPS = 40
 LOST_LAB_WAIT_S = 60.0
 CHECKPOINT_INTERVAL = 10
+SAMPLES = 4
+"""Those of one step."""
+FIRST_SPIKE = 12
+"""The model has learned enough by this step for garbage to stand out."""
+WITH_A_SPIKE = ("train.max_spike_rollbacks=1", "optimizer.lr=0.01")
+"""On its few tokens, the usual rate lets float32 drift from the reference even in one process."""
 SLOW = 0.0002
 """Boxes that are declared with this speed compute for so long that a further lab makes a step faster."""
 FOUR = tuple(Lab(name, ranks=2, speed=SLOW) for name in NAMES[:4])
@@ -44,6 +50,26 @@ class NewCuts:
 
 
 @dataclass(frozen=True)
+class Spike:
+    """The samples of one step are garbage, so the run rolls back and skips them."""
+
+    step: int
+    strike: Strike | None = None
+    """One that follows the rollback."""
+
+
+@dataclass(frozen=True)
+class GoingBack:
+    """From a step on, the trustees send the training back as soon as a lab is offered a checkpoint."""
+
+    step: int
+    depth: int = 0
+    """How many newer checkpoints are given up, if there are so many."""
+    strike: Strike | None = None
+    """One that follows their agreement."""
+
+
+@dataclass(frozen=True)
 class Story:
     """One world. Its first lab hosts, and its strikes come in their order."""
 
@@ -58,13 +84,15 @@ class Story:
     has_cuts: bool = True
     """Whether it is founded with them. If not, each lab has one stage, as in release 0.11.0."""
     new_cuts: NewCuts | None = None
+    spike: Spike | None = None
+    going_back: GoingBack | None = None
 
     @property
     def founding(self) -> LabsStory:
         """The story by which the labs found their club."""
         settings = (
             f"layout.majority_cuts={self.has_cuts}",
-            "train.num_microbatches=4",
+            f"train.num_microbatches={SAMPLES}",
             "train.microbatch_size=1",
             f"layout.max_model_share={0.52 if len(self.labs) % 2 == 0 else 0.7}",
             f"layout.lost_lab_wait_s={LOST_LAB_WAIT_S}",
@@ -72,6 +100,7 @@ class Story:
             f"train.steps={self.steps}",
             f"checkpoint.interval={CHECKPOINT_INTERVAL}",
             "mesh.idle_limit_s=120",
+            *(WITH_A_SPIKE if self.spike else ()),
         )
         return LabsStory(self.seed, self.labs, change=self.change, settings=settings)
 
@@ -86,6 +115,12 @@ OCCURRENCES = (
     "a lab that has left",
     "a new lab",
     "cuts for a club without any",
+    "a spike",
+    "a blow at a spike",
+    "going back within a cut",
+    "going back by a switch",
+    "a blow at going back",
+    "a chosen checkpoint that is gone",
 )
 """What only these labs can meet."""
 
@@ -111,7 +146,32 @@ def story_of(seed: int) -> Story:
     if rng.random() < 0.3:
         limited = (replace(lab, time_limit_s=rng.choice([200, 300, 3600])) for lab in labs)
         story = replace(story, labs=tuple(limited))
-    return _with_new_cuts(rng, story) if not change and rng.random() < 0.4 else story
+    if not change and rng.random() < 0.4:
+        story = _with_new_cuts(rng, story)
+    return _with_returns(story)
+
+
+def _with_returns(story: Story) -> Story:
+    """Give a quarter of the stories a spike, a going back, or both. The rest of the story does not depend on that."""
+    rng = random.Random(f"returns {story.seed}")
+    if rng.random() >= 0.25:
+        return story
+    struck = [strike.moment for strike in story.strikes if isinstance(strike.moment, int)]
+
+    def near_a_strike(first: int, last: int) -> int:
+        steps = [step + off for step in struck for off in range(-2, 5) if first <= step + off <= last]
+        return rng.choice(steps or range(first, last + 1))
+
+    def following(moment: str) -> Strike | None:
+        return _strike(rng, rng.choice(story.labs).name, moment) if rng.random() < 0.6 else None
+
+    has_spike, goes_back = rng.choice([(True, False), (False, True), (False, True), (True, True)])
+    if has_spike:
+        story = replace(story, spike=Spike(near_a_strike(FIRST_SPIKE, STEPS - 1), following("a spike")))
+    if goes_back:
+        step = near_a_strike(3, STEPS - CHECKPOINT_INTERVAL)  # the trustees need some steps to agree
+        story = replace(story, going_back=GoingBack(step, rng.randrange(3), following("going back")))
+    return story
 
 
 def _with_new_cuts(rng: random.Random, story: Story) -> Story:
