@@ -23,6 +23,8 @@ pytestmark = pytest.mark.slow
 
 NORTH, EAST, SOUTH, WEST = FOUR
 ALL = frozenset(lab.name for lab in FOUR)
+WITH_RETURNS = 118
+"""A short story with a spike, a going back, and a kill right after it."""
 TRACE = Path(__file__).parent / "switching" / "a_switch.txt"
 TRACED = ("JOB FAULT.*", "RunHandedOver.*north.*", "The run saves.*", ".* go on from step .*")
 
@@ -144,7 +146,7 @@ def test_a_lab_that_no_cut_takes_in_keeps_only_the_usual_checkpoints():
         assert sorted(id.commit for id in checkpoint_ids(player.world.machines[left_out].store)) == [50, 60, 70]
 
 
-@pytest.mark.parametrize("seed", range(by_effort(quick=1, usual=2, long=100)))
+@pytest.mark.parametrize("seed", by_effort(quick=[0], usual=[0, WITH_RETURNS], long=list(range(100))))
 def test_drawn_stories(seed):
     with LifeWorld(seed) as world:
         play(Player(world, story_of(seed)))

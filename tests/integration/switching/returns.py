@@ -90,10 +90,14 @@ class Returns:
     def explains_start(self, spec: ParticipantSpec) -> bool:
         """Take a new run. Return whether it is meant to begin where it does."""
         start = spec.checkpoint
-        is_meant = self._has_new_skip([at for at, _ in start.skips_before], start.first_commit)
         state = next((one for one in self._states() if one.notice.first_timeline == start.first_timeline), None)
+        version = state.notice.in_training if state else None
+        if version is not None and version.first_timeline == start.first_timeline:  # a further training counts anew
+            self._skips = 0
+            self._settled = 0
+        is_meant = self._has_new_skip([at for at, _ in start.skips_before], start.first_commit)
         applied = _commits(state.settings[: state.applied_settings]) if state else []
-        if state is not None and state.settings and len(applied) < self._settled:
+        if state is not None and len(applied) < self._settled:
             self._world.problems.append("the training has forgotten that it has gone back")
         for commit in applied[self._settled :]:
             is_meant |= self._settle("going back by a switch" if commit == start.first_commit else GONE)
