@@ -72,8 +72,6 @@ class StoredState:
     """Whether the host has given up the start of the notice's run."""
     is_removed: bool = False
     """Whether the club has removed this machine."""
-    is_leaving: bool = False
-    """Whether `tessera leave --for-good` hands over what this machine keeps."""
     outdated: tuple[str, ...] = ()
     """The members whose release may lack the log. Only the host needs them."""
     revoked: tuple[str, ...] = ()
@@ -82,6 +80,8 @@ class StoredState:
     """Whether the host knows of `has_finished` only from the last manifest. The others may still need its vote."""
     has_approved: bool = False
     """Whether this is a lab that has approved some run. It then follows no other notice unchecked."""
+    is_leaving: bool = False
+    """Whether `tessera leave --for-good` hands over what this machine keeps."""
 
     def is_barred(self, peer_id: str, name: str) -> bool:
         """Whether the club has removed a machine, or the host has revoked its ticket or that of its delegate."""
