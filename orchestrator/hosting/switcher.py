@@ -62,6 +62,8 @@ AGREEING_S = 120.0
 """If the labs need this much longer than two planned switches to begin a run, the idle limit applies."""
 UNANSWERED_S = 4 * rule.BEAT_S
 """A waiting lab answers at the relay again if nobody has for this long."""
+KEYS_S = 5 * rule.BEAT_S
+"""The time between two looks at a checkpoint's trustees. Labs that differ on them would wait for different cuts."""
 
 
 def with_switches(role: Role, waiting: Waiting, own: RunConfig, system: System, *, continues: bool = False) -> Role:
@@ -148,6 +150,8 @@ class SwitchingLab:
         self._stops = StopWatch(folder, system.network)
         self._notice = self._club().notice
         """That of the run which the rule is about."""
+        self._speeds: tuple[object, float, tuple[list[rule.CutSpeed], int]] | None = None
+        """From what and when `cut_speeds` was last computed, and its result."""
         self._rule: tuple[object, rule.SwitchRule, int] | None = None
         """What the rule was made of, the rule, and the number of the present cut."""
         self._shown = ""
@@ -431,8 +435,11 @@ class SwitchingLab:
             return manifest is None or can_load(cut, ClubFolder(self._folder, notice), manifest, charters)
 
         inputs = notice.run, charters[-1].digest, plan, manifest and manifest.digest
-        if self._rule is None or self._rule[0] != inputs:
-            speeds, cut = cut_speeds(plan, notice, may_begin)
+        now = self._system.clock.monotonic()
+        if self._speeds is None or self._speeds[0] != inputs or (manifest and now >= self._speeds[1] + KEYS_S):
+            self._speeds = inputs, now, cut_speeds(plan, notice, may_begin)
+        speeds, cut = self._speeds[2]
+        if self._rule is None or self._rule[0] != (inputs, speeds):
             notes = RunNotes.read(self._folder, notice.number)
             wait_s = notice.settings.get("layout.lost_lab_wait_s", LayoutConfig.lost_lab_wait_s)
             if any(charters[-1].seat(founder.peer_id) is None for founder in notice.founders):
@@ -446,7 +453,7 @@ class SwitchingLab:
                 -math.inf if notes.handed_over_at is None else notes.handed_over_at,
                 notice.settings.get("checkpoint.resume_commit") or 0,
             )
-            self._rule = inputs, made, cut
+            self._rule = (inputs, speeds), made, cut
         return self._rule[1:]
 
     def _presence(self, now: float) -> rule.Presence:
