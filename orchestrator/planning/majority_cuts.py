@@ -111,6 +111,7 @@ def majority_cuts(
     *,
     held: Mapping[str, Collection[int]] = _NOTHING_HELD,
     stages_per_box: int = 2,
+    with_all_labs: bool = False,
 ) -> MajorityCuts:
     """Return the cuts with which the labs train fastest on average, if each has its cards for its `time_share`.
 
@@ -122,6 +123,7 @@ def majority_cuts(
         offers: the boxes of all labs.
         held: the layers that each lab has held before. They count against its share, and remain among its layers.
         stages_per_box: 2 if a box may serve two stages, with half of its cards each; otherwise 1.
+        with_all_labs: whether the cut with all labs is kept even if fewer of them are faster.
     """
     boxes = [LabBox(offer.person, replace(offer.machine, name=offer.name), offer.ranks) for offer in offers]
     count = len({box.lab for box in boxes})
@@ -129,7 +131,7 @@ def majority_cuts(
         raise ConfigError(f"Cuts for each majority are planned for 2 to {MOST_LABS} labs, and these are {count}.")
     layout = replace(config.layout, stages=1, replicas=1, layers_per_stage=[])
     config = replace(config, layout=layout)
-    return _Planner(config, Seats(config, boxes, splits=stages_per_box > 1), held).cuts()
+    return _Planner(config, Seats(config, boxes, splits=stages_per_box > 1), held).cuts(with_all_labs=with_all_labs)
 
 
 def share_lines(cuts: MajorityCuts) -> Iterator[str]:
@@ -182,7 +184,7 @@ class _Planner:
         self._block_shares[-1] += head
         self._states: dict[frozenset[str], CutState] = {}
 
-    def cuts(self) -> MajorityCuts:
+    def cuts(self, *, with_all_labs: bool) -> MajorityCuts:
         limit = self._config.layout.max_model_share
         holdings = self._search(limit).best()
         pipelines = Pipelines(self._seats.parts(self._longest(limit)), holdings)
@@ -191,7 +193,10 @@ class _Planner:
             for number, row in enumerate(members(len(self._labs)))
             if row.sum() >= majority_of(len(self._labs))
         }
-        cuts = _worth_having([cut for pair in majorities.items() if (cut := self._cut(pipelines, *pair))])
+        possible = [cut for pair in majorities.items() if (cut := self._cut(pipelines, *pair))]
+        cuts = _worth_having(possible)
+        if with_all_labs:
+            cuts += [cut for cut in possible if len(cut.labs) == len(self._labs) and cut not in cuts]
         layers = dict(self._held)
         for cut in cuts:
             for seat, stage in zip(cut.seats, stages_of(cut.layers_per_stage), strict=True):

@@ -17,7 +17,7 @@ from tests.effort import by_effort
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.drawn import play
 from tests.integration.switching.player import Player
-from tests.integration.switching.story import FOUR, LOST_LAB_WAIT_S, MOMENTS, SLOW, Story, Strike, story_of
+from tests.integration.switching.story import FOUR, LOST_LAB_WAIT_S, MOMENTS, SLOW, NewCuts, Story, Strike, story_of
 
 pytestmark = pytest.mark.slow
 
@@ -110,6 +110,14 @@ def test_four_labs_become_three_and_then_five():
         player.strike(Strike("east", 0))
     assert {"south", "hill", "lake"} in trained_by(player)
     assert set(player.commits.values()) == {1}
+
+
+def test_three_labs_open_the_checkpoint_of_four_although_any_two_of_them_are_faster():
+    fast = tuple(replace(lab, speed=1.0) for lab in FOUR)
+    with LifeWorld(189) as world:
+        player = Player(world, Story(189, labs=fast, steps=40, new_cuts=NewCuts(8, without="south")))
+        play(player)
+    assert len(trained_by(player)[-1]) == 2 and set(player.commits.values()) == {1}
 
 
 def test_a_club_with_one_cut_waits_for_an_absent_lab_until_its_trustees_cut_it_anew():

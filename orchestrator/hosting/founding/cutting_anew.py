@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from checkpoint.storage.atomic_file import atomic_write
@@ -135,11 +136,15 @@ class CuttingAnew:
         for lab in declared:
             machines = {box.name: box.machine for box in lab.boxes}
             offers += declared_offers(config, self.given, lab.site, machines, lab.degrees, lab.chosen)
-        planned, cuts = planned_cuts(config, offers, declared, self.training.owner(), held_layers(state))
+        plan = partial(planned_cuts, config, offers, declared, self.training.owner(), held_layers(state))
+        planned, cuts = plan()
         if not cuts:
             reasons = " ".join(share_lines(planned))
             raise ConfigError(f"With the layers that they have had, no cut fits these labs. {reasons}")
-        self._check_loadable(cuts, state)
+        if self._why_unloadable(cuts, state):  # the fastest cuts may have too few of the checkpoint's trustees
+            planned, cuts = plan(with_all_labs=True)
+        if problem := self._why_unloadable(cuts, state):
+            raise ConfigError(problem)
         if planned.without_cut:
             self.say(list(share_lines(planned))[-1])
             if planned.needed_limit is not None:
@@ -157,15 +162,16 @@ class CuttingAnew:
         staying = {person_group(lab.site.name) for lab in declared}
         yield from (log.Remove(name, person) for name, person in members.items() if person not in staying)
 
-    def _check_loadable(self, cuts: Sequence[SignedCut], state: ClubState) -> None:
+    def _why_unloadable(self, cuts: Sequence[SignedCut], state: ClubState) -> str:
         progress = Progress(self.club.folder)
         saved = progress.presence(state.notice, 0.0, is_running=False).checkpoint
         manifest = progress.manifest(saved) if saved else None
-        if manifest is not None and not any(can_load(cut, self.club, manifest, state.charters) for cut in cuts):
-            raise ConfigError(
-                f"None of the new cuts has enough of the labs that hold the checkpoint of step {manifest.id.commit:,}. "
-                "Leave out fewer labs at a time, and let the others train until their next checkpoint."
-            )
+        if manifest is None or any(can_load(cut, self.club, manifest, state.charters) for cut in cuts):
+            return ""
+        return (
+            f"None of the new cuts has enough of the labs that hold the checkpoint of step {manifest.id.commit:,}. "
+            "Leave out fewer labs at a time, and let the others train until their next checkpoint."
+        )
 
     def _propose(
         self, changes: tuple[log.Change, ...], declared: Sequence[Declaration], state: ClubState

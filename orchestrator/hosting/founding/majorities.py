@@ -113,6 +113,8 @@ def planned_cuts(
     declared: Sequence[Declaration],
     owner: Owner,
     held: Mapping[str, Collection[int]],
+    *,
+    with_all_labs: bool = False,
 ) -> tuple[MajorityCuts, list[SignedCut]]:
     """Return the planner's cuts, and the same with the labs' keys and signed by the host. Raises ConfigError.
 
@@ -122,9 +124,11 @@ def planned_cuts(
         declared: the labs' declarations, in the same order.
         owner: the host's key.
         held: the layers that labs have had, by their names.
+        with_all_labs: see `majority_cuts`.
     """
     offers = [replace(offer, person=offer.name) for offer in offers]
-    planned = majority_cuts(config, offers, held=held, stages_per_box=2 if all(lab.second for lab in declared) else 1)
+    stages_per_box = 2 if all(lab.second for lab in declared) else 1
+    planned = majority_cuts(config, offers, held=held, stages_per_box=stages_per_box, with_all_labs=with_all_labs)
     return planned, [_signed_cut(config, cut, offers, declared, owner) for cut in planned.cuts]
 
 
