@@ -13,6 +13,7 @@ Result = TypeVar("Result")
 
 def on_login_node(world: LifeWorld, machine: Machine, command: Callable[[], Result]) -> Result:
     """Return what a command returns, or raise its error. It must not wait, so no time passes."""
+    world.kernel.run(world.now)  # a signal that is due now is for the lab's job, and would end this command too
     results: list[Result] = []
     job, machine.job = machine.job, None
     program = world.start(machine, lambda: results.append(command()))
