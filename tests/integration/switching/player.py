@@ -36,12 +36,10 @@ from tests.integration.switching.story import LOST_LAB_WAIT_S, Story, Strike
 STALL_S = 180.0
 """While the same jobs run, and they make a cut, the training reaches another step within this time."""
 LONGEST_S = 6000.0
-MOST_CHECKPOINTS = 6
-"""The three that `checkpoint.keep_last` keeps, one under way, and those that a lab has yet to tidy."""
 MOST_WITH_DATA = 5
+"""The three that `checkpoint.keep_last` keeps, one under way, and one that a lab has yet to tidy."""
 MOST_WITHOUT_DATA = 4
-"""The limits after going back, besides the chosen checkpoint. Given-up ones stay until newer ones displace them, and a
-lab that waits from then on deletes no data, while the mail brings it the small files of further checkpoints."""
+"""A waiting lab deletes no data, and the mail brings it the small files of the newest checkpoints besides."""
 
 
 class Player:
@@ -265,10 +263,8 @@ class Player:
         return self.is_finished and all(job.state in (JobState.ENDED, JobState.QUEUED) for job in self.jobs.values())
 
     def _keeps_too_many(self, store: Store) -> bool:
-        kept = checkpoint_ids(store)
-        if not (chosen := self._returns.agreed()):
-            return len(kept) > MOST_CHECKPOINTS
-        kept = [id for id in kept if id.commit not in chosen]
+        chosen = self._returns.agreed()
+        kept = [id for id in checkpoint_ids(store) if id.commit not in chosen]
         with_data = [id for id in kept if any(path.endswith(DATA) for path in store.files(id.folder))]
         return len(with_data) > MOST_WITH_DATA or len(kept) - len(with_data) > MOST_WITHOUT_DATA
 
