@@ -148,7 +148,23 @@ def story_of(seed: int) -> Story:
         story = replace(story, labs=tuple(limited))
     if not change and rng.random() < 0.4:
         story = _with_new_cuts(rng, story)
-    return _with_returns(story)
+    return _with_one_lost_disk(_with_returns(story))
+
+
+def _with_one_lost_disk(story: Story) -> Story:
+    """Let only one lab put back an old folder. A checkpoint has two copies, so it may not outlast a second one."""
+    restoring: list[str] = []
+
+    def limited(strike: Strike) -> Strike:
+        restoring.extend([strike.lab] * strike.restores)
+        return replace(strike, restores=strike.restores and strike.lab == restoring[0])
+
+    story = replace(story, strikes=tuple(map(limited, story.strikes)))
+    if story.spike and story.spike.strike:
+        story = replace(story, spike=replace(story.spike, strike=limited(story.spike.strike)))
+    if story.going_back and story.going_back.strike:
+        story = replace(story, going_back=replace(story.going_back, strike=limited(story.going_back.strike)))
+    return story
 
 
 def _with_returns(story: Story) -> Story:
