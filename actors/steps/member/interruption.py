@@ -81,5 +81,8 @@ class Interruption(Part):
         """Whether this member has reported the step under way as ready, and the others can still decide on it."""
         context = self._context
         report = context.plan.reported
-        is_reported = report is not None and report.slot == context.paxos.slot
-        return is_reported and not self._snapshots.is_paused
+        if report is None or report.slot != context.paxos.slot or self._snapshots.is_paused:
+            return False
+        # A later order needs a new report, which it will not send. Only flowing averages go on beside later orders.
+        is_current = context.plan.last_order <= (report.slot, report.ballot, report.number)
+        return is_current or context.setup.has_flowing_rounds

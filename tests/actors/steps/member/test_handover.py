@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
 from actors.steps.core import effects
 from actors.steps.core.events import Interrupted
 from actors.steps.durability.messages import HandingOver
@@ -18,7 +20,9 @@ class ReadyMember:
 
     def __init__(self):
         self.context = parts.context(layout=(1, 1, 1))
-        self.context.plan.reported = SimpleNamespace(slot=self.context.paxos.slot)
+        slot = self.context.paxos.slot
+        self.context.plan.last_order = (slot, 1, 2)
+        self.context.plan.reported = SimpleNamespace(slot=slot, ballot=1, number=2)
         self.saves = []
         self.saver = SimpleNamespace(settled=False, save_now=lambda: self.saves.append(self.context.now))
         snapshots = SimpleNamespace(is_paused=False, save_now=lambda: True)
@@ -47,6 +51,14 @@ def test_the_checkpoint_is_written_although_the_others_need_minutes_for_the_step
     member.saver.settled = True
     member.wait(2 * parts.BEAT)
     assert member.has_gone
+
+
+@pytest.mark.parametrize("order", [(1, 3), (2, 1)], ids=["of the same leader", "of another"])
+def test_it_does_not_wait_for_a_step_that_a_later_order_has_begun_again(order):
+    member = ReadyMember()
+    member.context.plan.last_order = (member.context.paxos.slot, *order)
+    member.wait(1)
+    assert member.saves and parts.mail(member.context, HandingOver)
 
 
 def test_it_does_not_wait_for_that_step_for_ever():
