@@ -272,7 +272,8 @@ class Player:
         """Every step is committed, the labs' keys open the last checkpoint, and each lab keeps only the usual few."""
         world = self.world
         world.check()
-        self._returns.check_end()
+        steps = next(reversed(world.runs.values()))[1].last_step
+        self._returns.check_end(steps)
         keys = []
         manifests = []
         for machine in world.machines.values():
@@ -282,7 +283,6 @@ class Player:
             if self._keeps_too_many(machine.store):
                 raise world.violation(f"{machine.name} keeps {[id.folder for id in checkpoint_ids(machine.store)]}")
         last = max(filter(None, manifests), key=lambda manifest: manifest.id)
-        steps = next(reversed(world.runs.values()))[1].last_step
         if last.id.commit != steps or set(self.commits) != set(range(steps)):
             raise world.violation(f"the last checkpoint is {last.id.folder}, and {len(self.commits)} steps are there")
         own, *others = (machine.folder / KEPT / last.id.folder for machine in world.machines.values())

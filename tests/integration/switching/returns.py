@@ -132,11 +132,15 @@ class Returns:
             self._follow_with(self._story.spike.strike)
         return is_new and steps[-1] == commit
 
-    def check_end(self) -> None:
-        """The garbage is skipped once, and the trustees are not ignored. Raises Violation."""
-        if self._story.spike is not None and self._skips != 1:
-            raise self._world.violation(f"one spike has led to {self._skips} skips")
-        if self._agreed_at is not None and self._agreed_at < self._story.steps - LATE_STEPS and not self._settled:
+    def check_end(self, steps: int) -> None:
+        """The garbage is skipped once, and the trustees are not ignored. Raises Violation.
+
+        `steps` is the length of the training, which the trustees may have cut short before the spike.
+        """
+        spike = self._story.spike
+        if spike is not None and self._skips != (spike.step < steps):
+            raise self._world.violation(f"a spike at step {spike.step} of {steps} has led to {self._skips} skips")
+        if self._agreed_at is not None and self._agreed_at < steps - LATE_STEPS and not self._settled:
             raise self._world.violation(f"the trustees have agreed to go back at step {self._agreed_at}, in vain")
 
 
