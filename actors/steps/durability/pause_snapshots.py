@@ -24,7 +24,8 @@ class PauseSnapshots(Part):
         """Write a snapshot of the newest commit. Return whether it is on the disk, or there is nothing to save."""
         context = self._context
         commit = self._context.step
-        if not context.setup.trains or commit in context.rollback_candidates:
+        # A newcomer that has yet to hear a decision is at step -1.
+        if not context.setup.trains or commit < 0 or commit in context.rollback_candidates:
             return True
         if not context.ready:
             return context.held.applying is None
