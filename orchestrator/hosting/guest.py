@@ -40,6 +40,7 @@ from orchestrator.hosting.network.asking import ask_all, correct
 from orchestrator.hosting.network.port import with_ports
 from orchestrator.hosting.people.governance import PROMPT, Governance, show, take_answer
 from orchestrator.hosting.people.routine import ask_to_serve
+from orchestrator.hosting.switching.last_labs import missed_end
 from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.hosting.versions.room import room_for_training
 from orchestrator.hosting.versions.shared_text import with_shared_tokens
@@ -182,7 +183,8 @@ class GuestCommand:
         standing = self._inspect()
         job = self._system.place.job
         continues = standing.notice is not None and awaits_continuation(self._folder, job, standing.notice)
-        guest_life = GuestLife(is_job=bool(job), continues=continues)
+        club = ClubFolder.at(self._folder) if standing.has_finished else None
+        guest_life = GuestLife(is_job=bool(job), continues=continues, is_left_out=bool(club and missed_end(club)))
         self._driver = LifeDriver(guest_life, self._execute, self._system.clock.monotonic)
         self._driver.tell(life.Inspected(standing))
         while (started := self._started) is None:

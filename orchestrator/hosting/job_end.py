@@ -17,7 +17,8 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.stored_state import mark_finished, standing_of
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.log.club_log import ClubLog
-from orchestrator.hosting.log.messages import Finished, post
+from orchestrator.hosting.log.messages import Finished, Inbox, post
+from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.network.relay_mail import exchange_at_relays
 from orchestrator.hosting.switching.cuts import approved_plan
 from orchestrator.hosting.switching.last_labs import check_has_end, missed_end
@@ -60,18 +61,19 @@ def fetch_held_mail(folder: Path, system: System) -> None:
         if club is None or club.notice.labs is None or not exchange_at_relays(club, system.network):
             return
         Duties(folder, lambda line: None, None, system.clock, system.network).exchange([])
-        club_log = ClubLog(folder, club.state())
-        state = club_log.state
-        labs = {seat.key: seat.person for seat in state.charter.seats}
-        witnesses = {
-            labs[word.machine]
-            for word in club_log.messages
-            if isinstance(word, Finished)
-            and word.machine in labs
-            and word.is_for(state.club, state.notice.first_timeline)
-        }
-        if len(witnesses) >= WITNESSES:
+        if is_end_in_mail(folder, state := club.state(), Inbox()):
             mark_finished(folder, state.notice)
+
+
+def is_end_in_mail(folder: Path, state: ClubState, inbox: Inbox) -> bool:
+    """Whether enough labs have left word that the training has ended with the run of a state. Raises OSError."""
+    store = Store.open(str(mail_folder(folder)))
+    paths = [path for path in mailbox.listed(store, mailbox.LOG) if f"-{Finished.kind}-" in path]
+    labs = {seat.key: seat.person for seat in state.charter.seats}
+    words = (word for word in inbox.messages(store, paths) if isinstance(word, Finished) and word.machine in labs)
+    return (
+        len({labs[word.machine] for word in words if word.is_for(state.club, state.notice.first_timeline)}) >= WITNESSES
+    )
 
 
 def check_newest_is_final(place: str, system: System) -> None:

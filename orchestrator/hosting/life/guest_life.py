@@ -66,10 +66,12 @@ class GuestLife:
     Args:
         is_job: whether the command is a scheduler's job, which does not serve unless the club has chosen that.
         continues: whether such a job waits for the host's next run, if the stored training has ended.
+        is_left_out: whether the stored run has a cut without this lab, which therefore cannot help it to end.
     """
 
-    def __init__(self, *, is_job: bool = False, continues: bool = False) -> None:
+    def __init__(self, *, is_job: bool = False, continues: bool = False, is_left_out: bool = False) -> None:
         self._is_job = is_job
+        self._is_left_out = is_left_out
         self._continues = continues
         self._job_ends_at = math.inf
         self.state = State.INSPECTING
@@ -238,7 +240,7 @@ class GuestLife:
         self._draft = None
         same = max((one for one in answers if one.notice.run == own.run), key=lambda one: one.rank, default=None)
         only_trains = self._is_job and not own.settings.get("serve.after_training", True)
-        if self._standing.has_finished and only_trains and same is None:
+        if self._standing.has_finished and only_trains and (same is None or self._is_left_out):
             return self._after_end(now, own)
         if self._standing.is_unconfirmed:
             return [life.Confirm()]
