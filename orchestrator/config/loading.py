@@ -290,6 +290,7 @@ SHARED_CHECKPOINT_SETTINGS = (
     "admission",
     "admitted",
     "club",
+    "earlier_owners",
 )
 MEASURED_SETTINGS = ("model.block_flops", "model.block_activations", "model.layer_costs")
 """They depend on the version of torch, so each site has its own and nobody signs them."""

@@ -98,17 +98,22 @@ Progress = Callable[[int, int], None]
 
 def remember_command(folder: Path, arguments: Sequence[str], settings: Mapping[str, Any] | None = None) -> None:
     """Store how a member takes part, for her next command. `settings`: a host's, by their keys."""
-    contents = {COMMAND: json.dumps(list(arguments))}
+    with contextlib.suppress(OSError), atomic_write(folder / COMMAND) as file:  # a full disk must not stop the run
+        file.write(json.dumps(list(arguments)).encode())
     if settings is not None:
-        nested: dict[str, Any] = {}
-        for key, value in settings.items():
-            section, _, name = key.rpartition(".")
-            (nested.setdefault(section, {}) if section else nested)[name] = value
-        plain = json.loads(json.dumps(nested))  # some values are enums, which YAML does not write
-        contents[HOST_CONFIG] = yaml.safe_dump(plain, allow_unicode=True)
-    for name, text in contents.items():
-        with contextlib.suppress(OSError), atomic_write(folder / name) as file:  # a full disk must not stop the run
-            file.write(text.encode())
+        with contextlib.suppress(OSError):
+            remember_settings(folder, settings)
+
+
+def remember_settings(folder: Path, settings: Mapping[str, Any]) -> None:
+    """Store the settings with which a host's next commands begin, by their keys. Raises OSError."""
+    nested: dict[str, Any] = {}
+    for key, value in settings.items():
+        section, _, name = key.rpartition(".")
+        (nested.setdefault(section, {}) if section else nested)[name] = value
+    plain = json.loads(json.dumps(nested))  # some values are enums, which YAML does not write
+    with atomic_write(folder / HOST_CONFIG) as file:
+        file.write(yaml.safe_dump(plain, allow_unicode=True).encode())
 
 
 def command_line(folder: Path) -> str:

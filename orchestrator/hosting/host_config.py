@@ -18,7 +18,7 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import DECLARED, DEFAULT_ID, FILE, Training, is_stray
 from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.hosting.remembered import RememberedHost
-from orchestrator.hosting.succession import inherited_club, inherited_settings
+from orchestrator.hosting.succession import NEXT_OWNER, inherited_club, inherited_settings
 from orchestrator.run.participants.run_settings import is_decided
 
 _ANOTHER = f"To found another club, add run_id={DEFAULT_ID} or any other name."
@@ -71,6 +71,8 @@ def _check_founds_no_other(*, has_files: bool, stands_alone: bool) -> None:
     hosted = _hosted("")
     if not hosted:
         if not has_files and (boxes := [folder for folder in joined_folders("") if _is_of_labs(folder)]):
+            if (boxes[0] / NEXT_OWNER).exists():
+                raise ConfigError("This lab has asked to become the host. First repeat `tessera host --take-over`.")
             raise ConfigError(
                 f"This lab is a member of {boxes[0].parent.name}, which another lab hosts. `tessera join` takes part "
                 f"in it, and `tessera set` asks for other settings. {_ANOTHER}"

@@ -15,9 +15,13 @@ from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.host_record import FILE, Training
+from orchestrator.hosting.folder.stored_state import approve_last_hosted, standing_of
+from orchestrator.hosting.formats.notice import is_signed_by
+from orchestrator.hosting.founding.hosting import OF_A_LAB
 from orchestrator.hosting.guest import HOSTED, GuestCommand
 from orchestrator.hosting.host import HostCommand, HostOptions, replace_command
 from orchestrator.hosting.job_end import begin_guests_job, fetch_held_mail
+from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.succession import is_succeeded
 from orchestrator.hosting.switcher import with_switches
 from orchestrator.hosting.switching.cuts import approved_plan
@@ -59,7 +63,9 @@ def host(
         system: of this machine.
     """
     if is_succeeded(training):
-        return _join_successor(training, config, given, console, system)
+        return _join_successor(training, config, options, given, console, system)
+    if _has_inherited_training(training, options, system):
+        return _as_guest(training, config, options, given, console, system)
     if not system.is_restarted and options.changes_version:
         replace_command(config, training, options, given, console, system)
     elif not system.is_restarted and _is_checked_early(training):
@@ -139,15 +145,56 @@ def join(
     return take_part("join", folder, own, role, console, system)
 
 
+def _has_inherited_training(training: Training, options: HostOptions, system: CommandSystem) -> bool:
+    """Whether the labs switch between cuts in a training that a former host has begun, and the command leaves it so."""
+    head = stored_head(training.folder)
+    if head is None or not head.state.has_cuts or options.abandons:
+        return False
+    if is_signed_by(head.state.run.encode(), training.owner().ca_pem):
+        return False
+    if not options.changes_version:
+        return True
+    if not system.is_restarted:
+        fetch_held_mail(training.folder, system)
+    notice = club_named(f"{training.run_id}/{training.name}").notice
+    return (
+        notice.in_training is not None
+        and not standing_of(training.folder, training.folder / training.name, notice).has_finished
+    )
+
+
 def _join_successor(
-    training: Training, config: RunConfig, given: frozenset[str], console: Console, system: CommandSystem
+    training: Training,
+    config: RunConfig,
+    options: HostOptions,
+    given: frozenset[str],
+    console: Console,
+    system: CommandSystem,
 ) -> int:
-    """Take part as a guest, with the key and the certificate that this machine has. It needs no ticket."""
-    charter = club_named(f"{training.run_id}/{training.name}").state().charter
-    text = f"{charter.host} is the host of {training.run_id} now. This machine takes part as a guest."
+    state = club_named(f"{training.run_id}/{training.name}").state()
+    text = f"{state.charter.host} is the host of {training.run_id} now. This machine takes part as a guest."
     console.print(text, highlight=False, markup=False, soft_wrap=True)
+    if state.has_cuts:
+        approve_last_hosted(training.folder, state.charters)
+        given |= {"telemetry.output"}  # its report goes on
+    return _as_guest(training, config, options, given, console, system)
+
+
+def _as_guest(
+    training: Training,
+    config: RunConfig,
+    options: HostOptions,
+    given: frozenset[str],
+    console: Console,
+    system: CommandSystem,
+) -> int:
+    """Take part with the key and the certificate that this machine has. It needs no ticket."""
+    club = club_named(f"{training.run_id}/{training.name}")
+    charter = club.state().charter
     addresses = tuple((charter.host, address) for address in charter.contacts)
     authority = chain_as_der(training.identity().ca_path.read_bytes())
     ticket = Ticket(training.run_id, training.name, HOSTED, RunData("", 0, ""), addresses, authority, Voucher(b"", b""))
-    own = ((key, value) for key, value in flat(as_settings(config)) if key in given and key.startswith(OF_A_MACHINE))
-    return join(ticket, [f"{key}={json.dumps(value)}" for key, value in own], console, system)
+    kept = (*OF_A_MACHINE, *OF_A_LAB) if club.notice.labs else OF_A_MACHINE
+    own = ((key, value) for key, value in flat(as_settings(config)) if key in given and key.startswith(kept))
+    settings = [f"{key}={json.dumps(value)}" for key, value in own]
+    return join(ticket, settings, console, system, continues=options.continues)

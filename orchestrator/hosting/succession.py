@@ -72,6 +72,8 @@ def inherited_settings(club: ClubFolder) -> tuple[dict[str, Any], dict[str, Any]
     """Return what a successor's config begins with, and what the club sets in place of her file. Raises OSError."""
     settings = club.notice.settings
     fixed = {key: value for key, value in settings.items() if key.startswith(OF_THE_CLUB)}
+    if layers := settings.get("layout.layers_per_stage"):  # a notice leaves out defaults, but a host has others
+        fixed["layout.stages"] = len(layers)
     fixed |= {key: settings.get(key, "") for key in SOURCE} | _own_model(club)
     recipe = {key: value for key, value in club.notice.recipe.items() if is_in_recipe(key, value)}
     url = settings.get("checkpoint.url") or settings.get("checkpoint.resume")
@@ -126,7 +128,7 @@ def take_over(
     """
     club = inherited_club(config.run_id, name, takes_over=True) or club_named(config.run_id)
     folder = club.folder
-    with _only_take_over(folder):
+    with only_take_over(folder):
         known = Training.find(club.name)
         if known is not None and not is_succeeded(known):
             return
@@ -141,11 +143,11 @@ def take_over(
         say(f"{folder.name} is the host of {config.run_id} from now on.")
         if running_join(folder) is not None:
             end_command(folder, system.clock)
-        _make_host(club, training, config)
+        make_host(club, training, config)
 
 
 @contextlib.contextmanager
-def _only_take_over(folder: Path) -> Iterator[None]:
+def only_take_over(folder: Path) -> Iterator[None]:
     """Two commands would share the proposed authority, which the first one to finish moves away."""
     lock = FileLock(folder / LOCK)
     if not lock.acquire():
@@ -156,7 +158,8 @@ def _only_take_over(folder: Path) -> Iterator[None]:
         lock.release(delete=True)
 
 
-def _make_host(club: ClubFolder, training: Training, config: RunConfig) -> None:
+def make_host(club: ClubFolder, training: Training, config: RunConfig) -> None:
+    """Make the folder of a member that the log names as the host that of a host. Raises ValueError, OSError."""
     folder = club.folder
     charters = club.state().charters
     install_succession(folder / folder.name, charters)

@@ -25,10 +25,12 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.start import printable, take_over_folder
 from orchestrator.hosting.folder.stored_state import keep_notice, mark_finished, standing_of
 from orchestrator.hosting.folder.version_results import is_last
+from orchestrator.hosting.formats.charters import install_succession
 from orchestrator.hosting.formats.labs import SignedCut
 from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.job_end import WITNESSES, nothing_left, tell_of_end
+from orchestrator.hosting.job_end import WITNESSES, is_end_in_mail, nothing_left, tell_of_end
 from orchestrator.hosting.log.head import stored_head
+from orchestrator.hosting.log.messages import Inbox
 from orchestrator.hosting.switching import rule
 from orchestrator.hosting.switching.cuts import (
     approved_plan,
@@ -76,7 +78,7 @@ def with_switches(role: Role, waiting: Waiting, own: RunConfig, system: System, 
         return role
     if _switches(club):
         return SwitchingLab(role, waiting, own, system, continues=continues)
-    if continues and approved_plan(club) is not None and club.notice.host == waiting.folder.name:
+    if continues and approved_plan(club) is not None and club.state().charter.host == waiting.folder.name:
         SwitchingLab(role, waiting, own, system).await_last_checkpoint()
     return _UntilCuts(role, waiting.folder, system)
 
@@ -148,6 +150,8 @@ class SwitchingLab:
         self._calls = RollCall(folder, greeter, system.network, system.clock.wall())
         self._progress = Progress(folder)
         self._stops = StopWatch(folder, system.network)
+        """It also fetches the relay's mail, which tells of an end that this lab has just missed."""
+        self._inbox = Inbox()
         self._notice = self._club().notice
         """That of the run which the rule is about."""
         self._speeds: tuple[object, float, tuple[list[rule.CutSpeed], int]] | None = None
@@ -277,6 +281,11 @@ class SwitchingLab:
         standing = standing_of(folder, folder / folder.name, notice)
         if approved_plan(club) is None or standing.is_unconfirmed or standing.is_removed:
             raise StartOverError
+        participant = folder / folder.name
+        if standing.charters and standing.charters[-1].authority != (participant / "ca.pem").read_text():
+            # The next cut may need a lab with the new host's ticket, and a former host changes its role.
+            install_succession(participant, standing.charters)
+            raise StartOverError
         if standing.unprepared:
             delete_earlier_snapshots(folder)
             keep_notice(folder, folder / folder.name, notice, standing.unprepared)
@@ -287,7 +296,11 @@ class SwitchingLab:
         self._notice = notice
         others = self._calls.present(self._system.clock.wall()).values()
         witnesses = sum(one.has_finished and one.run == notice.number for one in others)
-        if standing.has_finished or witnesses >= WITNESSES:
+        head = stored_head(folder)
+        is_told = (
+            head is not None and head.state.notice.run == notice.run and is_end_in_mail(folder, head.state, self._inbox)
+        )
+        if standing.has_finished or witnesses >= WITNESSES or is_told:
             self._finish()
 
     def _has_last_checkpoint(self) -> bool:

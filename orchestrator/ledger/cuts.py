@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from orchestrator.ledger.genesis import Genesis
+from orchestrator.ledger.genesis import Genesis, fingerprint
 
 CUTS = "cuts"
 _OF_ONE_CUT = ("layout", "checkpoint", "serve")
@@ -53,11 +53,17 @@ def begins_training(genesis: Genesis) -> bool:
 
 
 def is_same_training(one: Genesis, other: Genesis) -> bool:
-    """Whether two runs differ at most in their cut and in the checkpoint with which they begin."""
+    """Whether two runs differ at most in their cut and in the checkpoint with which they begin.
+
+    `other` may also be of a former host, whom the members of `one` have named.
+    """
+    former = one.settings["checkpoint"].get("earlier_owners", ())
+    if other.authority != one.authority and fingerprint(other.authority) not in former:
+        return False
     if _only_serves(one.settings) != _only_serves(other.settings):
         return False
     first, second = ({k: v for k, v in x.settings.items() if k not in _OF_ONE_CUT} for x in (one, other))
-    return (one.run_id, one.authority, first) == (other.run_id, other.authority, second)
+    return (one.run_id, first) == (other.run_id, second)
 
 
 def cut_folder(report: Path, genesis: Genesis) -> Path:

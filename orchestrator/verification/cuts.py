@@ -67,7 +67,7 @@ class ProvenTraining:
                 ledger = Ledger(path)
                 ledgers[ledger.genesis.config_hash] = ledger
         for earlier, end in earlier_runs(genesis, [ledger.genesis for ledger in ledgers.values()]):
-            earlier.check(genesis.authority)
+            earlier.check(earlier.authority)  # `earlier_runs` has compared the owners
             ledger = ledgers[earlier.config_hash]
             self._parts.insert(0, _Part(earlier, ledger, follow(earlier, ledger), end))
         self.behind = Ranges()

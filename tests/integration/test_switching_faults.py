@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from actors.transport.security.identity import Owner
 from actors.transport.tunnel.held_mail import HeldMail
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.club_folder import club_named
@@ -105,7 +106,7 @@ def test_the_commands_of_a_club_with_one_cut_cannot_strand_a_training_with_sever
         assert not rules.log.outdated(), "a second stage has no command that could name its release"
         with pytest.raises(ConfigError, match="`scancel`, which saves your stage"):
             at_east(lambda: leave_for_good(CLUB, print))
-        with pytest.raises(ConfigError, match="north has signed the cuts"):
-            at_east(lambda: rules.with_own_host(b"another authority", ()))
-        with pytest.raises(ConfigError, match="north has signed the cuts"):
+        with pytest.raises(ConfigError, match="has not signed the cuts"):
+            at_east(lambda: rules.with_own_host(Owner.load_or_create(world.folder / "another").ca_pem, ()))
+        with pytest.raises(ConfigError, match="--take-over"):
             at_east(lambda: rules.without("north"))

@@ -1,4 +1,4 @@
-"""Four labs in real Slurms become three, and then five: the last section of docs/howto/labs_away.md."""
+"""Four labs in real Slurms become three, then five, and then lose their host: docs/howto/labs_away.md."""
 
 from __future__ import annotations
 
@@ -56,6 +56,27 @@ def take_in(new, north, trustees):
         lab.submit("join", OPTIONS)
 
 
+def take_over(successor, trustees):
+    command = from_guide("tessera host --take-over")
+    code = re.search(r"Its code is (\S+)\.", successor.run(*command))[1]
+    for lab in trustees:
+        lab.run(*from_guide("tessera trustee approve"), "--request", code)
+    successor.wait_for_line(rf"The trustees have agreed\..*{successor.name}.* host")
+    assert f"{successor.name} is the host of labs" in successor.run(*command)
+
+
+def leave_out_former_host(leaving, successor, others):
+    list_labs(successor, [successor, *others], ONE_RANK)
+    assert "lacks the declarations of" in successor.run(*from_guide("tessera host --cut-anew --sites"))
+    for lab in others:
+        lab.mail(f"{lab.name}.declaration", successor)
+    declarations = ("hill.declaration", "south.declaration hill.declaration")
+    command = from_guide("tessera host --cut-anew hill.declaration", declarations)
+    agree(others[:2], successor.run(*command, "layout.max_model_share=0.9"))
+    for lab in (successor, *others):
+        lab.wait_for_line(f"The trustees have agreed. {leaving.name} is no longer a trustee")
+
+
 def test_four_labs_become_three_and_then_five_with_one_loss_curve_and_one_ledger(world):
     relay, (north, east, south, west, hill, lake) = world
     key = found(north, [east, south, west], ONE_RANK)
@@ -75,16 +96,24 @@ def test_four_labs_become_three_and_then_five_with_one_loss_curve_and_one_ledger
     five = [north, east, south, hill, lake]
     train_on(five)
     assert "The present cut has east, hill, lake, north and south." in hill.run("tessera", "status")
+
+    north.slurm.run("scancel", north.job)
+    wait_for_state(north.slurm, north.job, "CANCELLED")
+    four = [east, south, hill, lake]
+    train_on(four)
+    take_over(east, [south, hill])
+    leave_out_former_host(north, east, [south, hill, lake])
+    train_on(four)
     end_by_consent_of_three(hill, [lake, east])
-    for lab in five:
+    for lab in four:
         wait_for_state(lab.slurm, lab.job, "COMPLETED")
 
-    last_step = max(north.logged_steps())
-    assert north.logged_steps() == sorted(set(north.logged_steps())), "a step was taken again"
+    last_step = max(east.logged_steps())
+    assert east.logged_steps() == sorted(set(east.logged_steps())), "a step was taken again"
     report = json.loads((hill.home / "outputs" / "joined" / "hill" / "labs" / "report.json").read_text())
     losses = [step["loss"] for step in report["steps"] if step["loss"] is not None]
     assert losses == pytest.approx(reference(north, last_step)[0], abs=1e-5)
     verified = hill.run("tessera", "verify", "labs")
     credit = {name: int(count) for name, count in re.findall(r"(\w+) [0-9a-f]{16} [\d, ]+ (\d+) [\d.]+%", verified)}
-    assert credit["west"] * last_step == credit["north"] * int(steps_of_west)
-    assert credit["hill"] > 0 and credit["lake"] > 0
+    assert credit["west"] * last_step == credit["east"] * int(steps_of_west)
+    assert credit["hill"] > 0 and credit["lake"] > 0 and credit["west"] < credit["north"] < credit["east"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -39,10 +40,11 @@ class _Certificate:
 class RunCrypto:
     """Implements `membership.statements.Crypto` for one identity of one run.
 
-    Raises IdentityError when the identity has no certificate yet.
+    Raises IdentityError when the identity has no certificate yet. A former host's certificates count for the club's
+    seats, and for the peer ids in `vouched`.
     """
 
-    def __init__(self, identity: Identity, run_id: str) -> None:
+    def __init__(self, identity: Identity, run_id: str, vouched: Collection[str] = ()) -> None:
         if not identity.has_certificate:
             raise IdentityError(f"{identity.folder} has no certificate yet; install the owner's invitation first")
         self.credential = chain_as_der(identity.cert_path.read_bytes())
@@ -51,6 +53,7 @@ class RunCrypto:
         self._run_id = run_id
         self._authority = x509.load_pem_x509_certificate(identity.ca_path.read_bytes())
         self._succession = Succession.load(identity.folder)
+        self._members = {*self._succession.members, *vouched}
         self._earlier = [x509.load_pem_x509_certificate(one.encode()) for one in self._succession.authorities]
         self._known: OrderedDict[bytes, _Certificate] = OrderedDict()
 
@@ -125,7 +128,7 @@ class RunCrypto:
             return None
         raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
         if authority != self._authority:
-            if raw.hex() not in self._succession.members and not self._is_seated_since(raw.hex()):
+            if raw.hex() not in self._members and not self._is_seated_since(raw.hex()):
                 return None
             ticket = ticket or raw.hex()[:32]  # the former host is a guest now
         if raw.hex() == self._succession.host:

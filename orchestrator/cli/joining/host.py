@@ -13,6 +13,7 @@ from orchestrator.cli.joining.founding import found_command, founds, labs_defaul
 from orchestrator.config.loading import as_settings, as_yaml, without_profiles_codec
 from orchestrator.doctor.command import warn_of_unused_proxies
 from orchestrator.hosting import runner
+from orchestrator.hosting.founding.taking_over import take_over_cuts
 from orchestrator.hosting.host import HostOptions, training_of
 from orchestrator.hosting.host_config import host_config, other_clubs, remembered_for, settings_in, taken_over_id
 from orchestrator.hosting.runner import OF_A_MACHINE as OF_A_MACHINE
@@ -55,6 +56,8 @@ def host_command(
         say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
         if (club := inherited_club(config.run_id, asked.name, takes_over=True)) is not None:
             asked = dataclasses.replace(asked, name=club.folder.name)
+            if club.state().has_cuts:
+                return take_over_cuts(club, prepared(config), asked, given, say, system)
         take_over(prepared(config), asked.port, asked.address, asked.relay, say, system=system, name=asked.name)
     if founds(options) and (plain := without_profiles_codec(config, given)) is not config:
         config = plain

@@ -197,9 +197,23 @@ def approved_terms(folder: Path) -> Terms | None:
 def mark_approved(folder: Path, notice: Notice) -> None:
     """Store that this machine's person has agreed to the run of a notice. Raises OSError."""
     if notice.is_founded_in_advance or (folder / APPROVED).exists():
-        with atomic_write(folder / APPROVED) as file:
-            file.write(json.dumps(terms_of(notice), indent=1).encode())
+        _store_terms(folder, notice)
     mark_confirmed(folder, notice.charters[0])
+
+
+def approve_last_hosted(folder: Path, charters: tuple[Charter, ...]) -> None:
+    """Let a lab that is no longer the host be asked, as the others are, about all but its own last run.
+
+    Raises OSError, ConfigError.
+    """
+    stored = stored_notice(folder, (folder / folder.name / "ca.pem").read_bytes())
+    if stored is not None and stored.labs is not None and not (folder / APPROVED).exists():
+        _store_terms(folder, replace(stored, charters=charters))
+
+
+def _store_terms(folder: Path, notice: Notice) -> None:
+    with atomic_write(folder / APPROVED) as file:
+        file.write(json.dumps(terms_of(notice), indent=1).encode())
 
 
 def migrate_approval(folder: Path) -> None:

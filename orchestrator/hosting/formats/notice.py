@@ -79,7 +79,9 @@ class CutStart:
     """Those that name the checkpoint, and those that the trustees have decided since the founding."""
     club: str
     charter: str
-    """These two and `number` are the fields of `Notice`."""
+    host: str = ""
+    sealed: dict[str, Any] | None = None
+    """These four and `number` are the fields of `Notice`. Without `sealed`, the notice keeps its own."""
 
     def added_to(self, signed: bytes) -> bytes:
         """Return the notice as it is sent and stored. An earlier start is replaced."""
@@ -314,6 +316,14 @@ _CUT_START = TypeAdapter(CutStart)
 _CORRECTION = TypeAdapter(Correction)
 
 
+def is_signed_by(signed: bytes, authority: bytes) -> bool:
+    """Whether the host with this PEM certificate has signed a notice."""
+    with contextlib.suppress(ValueError):
+        Notice.parse(signed, authority)
+        return True
+    return False
+
+
 def run_hash(notice: Notice) -> str:
     """Return `Version.run` for the training run that a notice founds."""
     return digest(json.dumps([notice.settings, notice.founding], sort_keys=True).encode())[:16]
@@ -373,6 +383,8 @@ def _with_cut(notice: Notice, start: CutStart) -> Notice:
         notice,
         version=2,
         number=start.number,
+        host=start.host or notice.host,
+        sealed=start.sealed or notice.sealed,
         settings=notice.settings | start.settings | cut.layout,
         founders=cut.founders,
         founding=cut.founding,

@@ -14,11 +14,18 @@ from pathlib import Path
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.host_record import Training, person_group
+from orchestrator.hosting.folder.host_record import DECLARED, Training, person_group
 from orchestrator.hosting.folder.settings import as_noticed
 from orchestrator.hosting.folder.stored_state import standing_of
 from orchestrator.hosting.formats.labs import SignedCut
-from orchestrator.hosting.founding.declarations import Declaration, Lab, lab_of, read_labs, write_for_mail
+from orchestrator.hosting.founding.declarations import (
+    Declaration,
+    Lab,
+    lab_of,
+    own_declaration,
+    read_labs,
+    write_for_mail,
+)
 from orchestrator.hosting.founding.hosting import (
     OWN_CORPUS,
     TICKET_S,
@@ -33,6 +40,7 @@ from orchestrator.hosting.log import changes as log
 from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.people.governance import Governance, request_lines
+from orchestrator.hosting.succession import is_succeeded
 from orchestrator.hosting.switching.cut_text import held_layers
 from orchestrator.hosting.switching.cuts import can_load, labs_of
 from orchestrator.hosting.switching.progress import Progress
@@ -83,7 +91,14 @@ class CuttingAnew:
             self.say(f"The declaration of {declaration.site.name} is stored.")
         paths = {lab.site.name: stored_declaration(self.training, lab.site.name) for lab in labs}
         if missing := [lab for lab in labs if not paths[lab.site.name].exists()]:
-            self._invite(missing, config, sites, round(now + TICKET_S))
+            seated = {seat.person for seat in state.charter.seats}
+            if members := [lab.site.name for lab in missing if person_group(lab.site.name) in seated]:
+                self.say(f"This host lacks the declarations of {all_names(members)}. Each lab has its own, as in:")
+                self.say(str(own_declaration(self.club.folder)))
+            new = [lab for lab in missing if lab.site.name not in members]
+            self._invite(new, config, sites, round(now + TICKET_S))
+            awaited = " ".join(f"{lab.site.name}.declaration" for lab in missing)
+            self.say(f"When the declarations have come, repeat this command with: --cut-anew {awaited}")
             return None
         declared = [checked_declaration(self.training, listed, path)[0] for path in paths.values()]
         changes = tuple(self._changes(config, declared, state))
@@ -95,12 +110,15 @@ class CuttingAnew:
     def _checked_state(self) -> ClubState:
         run_id = self.training.run_id
         head = stored_head(self.club.folder)
-        if self.club.notice.labs is None or not stored_declaration(self.training, self.training.name).exists():
+        if self.club.notice.labs is None or not (self.club.folder / DECLARED).exists():
             raise ConfigError(f"Only the lab that has founded {run_id} with `tessera host --sites` can cut it anew.")
         if head is None:
             raise ConfigError(f"{run_id} has not trained yet. Leave --cut-anew out, which founds it again.")
+        if is_succeeded(self.training):
+            raise ConfigError(f"Only the host, {head.state.charter.host}, can ask to cut {run_id} anew.")
         standing = standing_of(self.club.folder, self.club.folder / self.training.name, head.state.notice)
-        if head.state.notice.in_training is None or standing.has_finished:
+        is_cut_short = standing.has_new_host and not head.state.has_cuts
+        if head.state.notice.in_training is None or standing.has_finished or is_cut_short:
             raise ConfigError(f"The training of {run_id} has ended. Cut it anew once `--continue` has begun another.")
         return head.state
 
@@ -109,7 +127,10 @@ class CuttingAnew:
         check_names(labs, sites)
         people = {person_group(lab.site.name): lab.site.name for lab in labs}
         if person_group(self.training.name) not in people:
-            raise ConfigError(f"{sites} lacks {self.training.name}. The host stays in the club, also without a job.")
+            raise ConfigError(
+                f"{sites} lacks {self.training.name}, which is the host until another lab has run "
+                "`tessera host --take-over`."
+            )
         if removed := sorted({people[seat.person] for seat in state.charter.removed if seat.person in people}):
             raise ConfigError(f"The trustees have removed {all_names(removed)}, which {sites} still lists.")
         labs.sort(key=lambda lab: person_group(lab.site.name) != person_group(self.training.name))  # as founders are
@@ -127,9 +148,8 @@ class CuttingAnew:
                 file.write("".join(f"{ticket.encode()}\n" for ticket in tickets).encode())
             self.say(f"Unless {lab.site.name} has tickets, send it {path}, like a password, and {sites}. It then runs:")
             self.say(f"tessera join --ticket-file {path.name} --sites {shlex.quote(Path(sites).name)}")
-        self.say(OWN_CORPUS)
-        awaited = " ".join(f"{lab.site.name}.declaration" for lab in labs)
-        self.say(f"When the declarations have come, repeat this command with: --cut-anew {awaited}")
+        if labs:
+            self.say(OWN_CORPUS)
 
     def _changes(self, config: RunConfig, declared: Sequence[Declaration], state: ClubState) -> Iterator[log.Change]:
         offers = []
@@ -166,6 +186,11 @@ class CuttingAnew:
         progress = Progress(self.club.folder)
         saved = progress.presence(state.notice, 0.0, is_running=False).checkpoint
         manifest = progress.manifest(saved) if saved else None
+        if saved is None and (gone := labs_of(state.notice).difference(*map(labs_of, cuts))):
+            return (
+                f"This lab knows no checkpoint yet, and the others could write none without {all_names(sorted(gone))}. "
+                "A job writes one when `scancel` ends it while the labs train."
+            )
         if manifest is None or any(can_load(cut, self.club, manifest, state.charters) for cut in cuts):
             return ""
         return (

@@ -161,6 +161,11 @@ def lab_of(participant: str) -> str:
     return FURTHER_MACHINE.sub("", participant)
 
 
+def own_declaration(folder: Path) -> Path:
+    """Return where a lab keeps a copy of its declaration, which a later host needs, given its first box's folder."""
+    return folder / f"{folder.name}.declaration"
+
+
 def read_mailed(path: Path) -> bytes:
     """Return a declaration or a founding as it was written; nothing if the file has none. Raises ConfigError.
 

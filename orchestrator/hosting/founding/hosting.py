@@ -32,6 +32,7 @@ from orchestrator.hosting.founding.declarations import (
     Lab,
     lab_named,
     lab_of,
+    own_declaration,
     read_labs,
     read_mailed,
     write_for_mail,
@@ -116,7 +117,8 @@ def invite_labs(
         trustee = str(KeyFolder.load_or_create(OWNER).key.public)
         (training.folder / DECLARED).mkdir(exist_ok=True)
         declaration = own.declaration(training.run_id, identities, trustee, Degrees.of(config.local), given)
-        write_for_mail(stored_declaration(training, training.name), declaration.signed(identities[0]))
+        for place in (stored_declaration(training, training.name), own_declaration(training.folder)):
+            write_for_mail(place, declaration.signed(identities[0]))
 
         for lab in others:
             tickets = [ticket.encode() for ticket in lab_tickets(training, lab, use_by, config)]
@@ -264,13 +266,14 @@ def checked_declaration(training: Training, invited: Sequence[str], path: Path) 
             f"{path} is not as `tessera join --sites` of this version writes it. Ask for it again, as an attachment."
         ) from None
     lab = declaration.site.name
-    if declaration.run_id != training.run_id or not declaration.is_certified(
-        RunCrypto(training.identity(), training.run_id)
-    ):
+    # A lab's second key has no seat until a cut needs it, and may have a former host's certificate.
+    crypto = RunCrypto(training.identity(), training.run_id, [declaration.second.peer_id] if declaration.second else [])
+    if declaration.run_id != training.run_id or not declaration.is_certified(crypto):
         raise ConfigError(f"{path} was not made with the tickets of this club. Send its lab the right ones.")
     if person_group(lab) not in map(person_group, invited):
         raise ConfigError(f"{path} is from {lab}, which the last file of --sites does not list.")
-    if person_group(lab) == person_group(training.name) and path != stored_declaration(training, lab):
+    stored = stored_declaration(training, lab)
+    if person_group(lab) == person_group(training.name) and path != stored and (stored.parent / INVITED).exists():
         raise ConfigError(f"{path} is from your own lab, which `tessera host --sites` declares.")
     if revoked := [box.name for box in declaration.boxes if box.name in training.revoked()]:
         raise ConfigError(f"The ticket of {names(revoked)} was taken back. Repeat --sites, with or without {lab}.")

@@ -30,7 +30,14 @@ from orchestrator.hosting.folder.stored_state import (
 from orchestrator.hosting.formats.approval import approval_code, approval_lines, unapproved_keys
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.founding.corpus import check_copy, check_present, names_corpus
-from orchestrator.hosting.founding.declarations import lab_named, lab_of, read_labs, read_mailed, write_for_mail
+from orchestrator.hosting.founding.declarations import (
+    lab_named,
+    lab_of,
+    own_declaration,
+    read_labs,
+    read_mailed,
+    write_for_mail,
+)
 from orchestrator.hosting.founding.majorities import second_identity
 from orchestrator.hosting.founding.newcomers import Invitation
 from orchestrator.hosting.log.head import current_notice
@@ -98,7 +105,8 @@ def declare_lab(
     trustee = str(member_key(name).key.public)
     path = out / f"{name}.declaration"
     declaration = lab.declaration(first.run_id, identities, trustee, Degrees.of(config.local), given)
-    write_for_mail(path, declaration.signed(identities[0]))
+    for place in (path, own_declaration(identities[0].folder.parent)):
+        write_for_mail(place, declaration.signed(identities[0]))
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     if has_trained:
         say(f"{begun} The next jobs of {name} have these settings.")
@@ -209,7 +217,8 @@ def _is_agreed(question: Question, console: Console, *, has_code: bool) -> bool:
 def _remember(folders: Sequence[Path], settings: Sequence[str]) -> None:
     for folder in folders if settings else ():
         ticket, own = remembered_guest(folder, settings)
-        remember_command(folder, ["join", ticket, *own])
+        if ticket:  # a former host has none
+            remember_command(folder, ["join", ticket, *own])
 
 
 def check_lab_corpus(
@@ -228,7 +237,7 @@ def _offered_run(path: Path) -> tuple[Notice, bytes, list[Path]]:
         signed = read_mailed(path)
         notice, folders = _checked_founding(path, signed)
         return notice, signed, folders
-    if any((club.folder / FILE).exists() for club in clubs):
+    if any((club.folder / FILE).exists() and club.notice.host == club.folder.name for club in clubs):
         raise ConfigError(f"This lab hosts {path}, so it has nothing to approve.")
     newest = max((club.notice for club in clubs), key=lambda notice: notice.number)
     assert newest.labs is not None

@@ -234,6 +234,17 @@ class CutAnew:
 
 
 @dataclass(frozen=True)
+class SignCuts:
+    """Precedes `SetHost` among labs with several cuts, since a run begins only with the present host's signatures."""
+
+    foundings: tuple[str, ...]
+    """The `SignedCut.founding` of each approved cut."""
+    endorsement: str
+    """The new owner's signature of `endorsement_text`, in hex."""
+    kind: Literal["sign"] = "sign"
+
+
+@dataclass(frozen=True)
 class Forget:
     """The members delete the weights of a version."""
 
@@ -289,7 +300,8 @@ class AllowScores:
 
 PeopleChange = Admit | Remove | Revoke | AddTrustee | KeepThreshold | SetAdmission | SetHost
 RunChange = EndRun | AnswerWith | BeginRun | ServeWithoutHost | SwitchCut
-Change = Found | PeopleChange | RunChange | Forget | OfferFile | JudgeFile | SetSettings | AllowScores | CutAnew
+CutsChange = CutAnew | SignCuts
+Change = Found | PeopleChange | RunChange | Forget | OfferFile | JudgeFile | SetSettings | AllowScores | CutsChange
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,14 @@ from orchestrator.hosting.log import changes as log
 from orchestrator.hosting.log.changes import ClubFile, Entry, Intention, Signature, Word
 from orchestrator.hosting.log.run_rules import why_not_allowed, why_not_set, with_budget
 from orchestrator.hosting.log.state import ClubState, Settled, signed_notice
-from orchestrator.hosting.log.switch_rules import switched, why_not_begun, with_later_cuts
+from orchestrator.hosting.log.switch_rules import (
+    UNSIGNED,
+    is_signed_by_host,
+    switched,
+    why_not_begun,
+    with_later_cuts,
+    with_signatures,
+)
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 MAX_FILE_BYTES = 256_000_000
@@ -111,7 +118,7 @@ def _needed(state: ClubState, change: log.Change) -> list[tuple[set[PublicKey], 
             return [(trustees, charter.threshold)]
         case log.SetSettings() | log.AllowScores():  # a majority, so that the host is never enough
             return [(trustees, charter.quorum)]
-        case log.SetHost():
+        case log.SetHost() | log.SignCuts():
             return [(trustees, charter.threshold), (host, 1)]
         case log.OfferFile():
             return [(set(), 0)]
@@ -162,8 +169,15 @@ def changed(state: ClubState, intention: Intention, machine: str = "") -> ClubSt
     after = state
     for change in intention.changes:
         after = _changed(after, change, machine)
-    if after.charter == state.charter:
-        return after
+    if after.charter != state.charter:
+        after = _with_next_charter(state, after)
+    signs = any(isinstance(change, log.SetHost | log.SignCuts) for change in intention.changes)
+    if signs and after.has_cuts and not is_signed_by_host(after):
+        raise RuleError(UNSIGNED)
+    return after
+
+
+def _with_next_charter(state: ClubState, after: ClubState) -> ClubState:
     before = state.charter
     charter = replace(
         after.charter,
@@ -192,8 +206,10 @@ def _changed(state: ClubState, change: log.Change, machine: str) -> ClubState:
             return _begun(state, change)
         case log.ServeWithoutHost(ending):
             return _served(state, ending.added_to(state.run.encode()).decode())
-        case log.SwitchCut() | log.CutAnew():
+        case log.SwitchCut() | log.CutAnew() | log.SignCuts():
             try:
+                if isinstance(change, log.SignCuts):
+                    return with_signatures(state, change)
                 if isinstance(change, log.CutAnew):
                     return _with_charter(*with_later_cuts(state, change))
                 return switched(state, change)
@@ -248,7 +264,6 @@ def _amended(state: ClubState, change: log.PeopleChange, machine: str) -> Charte
             return _admitted(state, change, machine)
         case log.Remove(name, person):
             if name.lower() in (charter.host.lower(), FURTHER_MACHINE.sub("", charter.host).lower()):
-                _check_host_can_change(state)
                 raise RuleError(f"{name} is the host. Her successor first runs `tessera host --take-over`.")
             gone = [one for one in charter.seats if one.person == person or one.name == name]
             trustees = _trustees_but(state, name)
@@ -281,17 +296,9 @@ def _amended(state: ClubState, change: log.PeopleChange, machine: str) -> Charte
             return replace(charter, admission=admission)
         case log.SetHost(host, owner, authority, contacts):
             _public_key(owner)
-            _check_host_can_change(state)
             if all(one.name != host for one in charter.seats):
                 raise RuleError(f"{host} has had no stage of {charter.training} yet, so she cannot be its host.")
             return replace(charter, host=host, owner=owner, authority=authority, contacts=contacts)
-
-
-def _check_host_can_change(state: ClubState) -> None:
-    """No run could begin with cuts that a former host has signed."""
-    if state.has_cuts:
-        host = state.charter.host
-        raise RuleError(f"{host} has signed the cuts, so it stays the host. The other labs train without its jobs.")
 
 
 def _public_key(text: str) -> PublicKey:

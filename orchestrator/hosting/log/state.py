@@ -57,6 +57,8 @@ class ClubState:
     """The cuts that the trustees have approved last, if they are not those of the notice."""
     branches: tuple[tuple[int, int], ...] = ()
     """The newest timelines of labs with several cuts, each with the commit at which it has left the earlier ones."""
+    endorsement: str = ""
+    """That of the last `SignCuts`. The notice may still have the one of a former host."""
 
     @property
     def club(self) -> str:
@@ -72,7 +74,7 @@ class ClubState:
     def text(self) -> bytes:
         """It without its charters."""
         # Members of earlier releases must get the same bytes, as long as the club uses nothing that they lack.
-        added = ("settings", "scores", "applied_settings", "later_cuts", "branches")
+        added = ("settings", "scores", "applied_settings", "later_cuts", "branches", "endorsement")
         unused = {name for name in added if not getattr(self, name)}
         return _STATE.dump_json(self, exclude=unused)
 

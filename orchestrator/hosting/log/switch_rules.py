@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from actors.steps.consensus.committed_view import Voter
 from actors.transport.security.identity import authority_id, is_signed
 from checkpoint.admissions import spans_of
 from checkpoint.sealing.charter import Charter, Seat
+from checkpoint.sealing.keys import PublicKey
 from orchestrator.hosting.formats.charters import charter_settings
 from orchestrator.hosting.formats.labs import LabsPlan, SignedCut
 from orchestrator.hosting.formats.notice import CutStart, Notice
-from orchestrator.hosting.log.changes import CutAnew, SwitchCut
+from orchestrator.hosting.log.changes import CutAnew, SignCuts, SwitchCut
 from orchestrator.hosting.log.run_rules import commit_of
 from orchestrator.hosting.log.state import ClubState, signed_notice
-from orchestrator.ledger.genesis import founding_text
+from orchestrator.ledger.genesis import fingerprint, founding_text
+from orchestrator.run.participants.founding import voters_of
+from orchestrator.trustee.key_folder import OWNER
 from orchestrator.trustee.members import FURTHER_MACHINE
+from orchestrator.trustee.stored_runs import endorsement_text
 
 OF_A_START = ("checkpoint.resume_", "checkpoint.resumed_", "checkpoint.first_", "checkpoint.held_out")
 """The beginnings of the keys of the only settings that a switch may name."""
+UNSIGNED = "The new host has not signed the cuts that are approved now. It repeats `tessera host --take-over`."
 MAX_BRANCHES = 32
 """What older ones have given up has long been deleted."""
 
@@ -50,7 +55,12 @@ def switched(state: ClubState, switch: SwitchCut) -> ClubState:
     # A stage can answer with an earlier version only in that one's cut.
     if of_host.get("serve.published"):
         settings |= {"serve.published": "", "serve.versions": [], "serve.while_training": False}
-    start = CutStart(before.number + 1, cut, settings, state.club, charter.digest)
+    sealed = None
+    if state.endorsement:
+        former = {fingerprint(one.authority) for one in state.charters if one.authority != charter.authority}
+        settings["checkpoint.earlier_owners"] = sorted(former)
+        sealed = {"sealed": {"keys": {OWNER: charter.owner}, "endorsement": state.endorsement}}
+    start = CutStart(before.number + 1, cut, settings, state.club, charter.digest, charter.host, sealed)
     run = start.added_to(state.run.encode()).decode()
     after = signed_notice(run, state.charters)
     returns = {commit_of(change) for change in state.settings[state.applied_settings : applied]}
@@ -134,13 +144,40 @@ def with_later_cuts(state: ClubState, change: CutAnew) -> tuple[ClubState, Chart
 
 def _held(change: CutAnew, layers: int, run_id: str, charter: Charter) -> Iterator[tuple[str, str, range]]:
     """Yield the key, the name and the layers of each stage of each cut, after checking that cut."""
-    host = authority_id(charter.authority.encode())
     for cut in change.cuts:
         stages = sorted(founder.stage for founder in cut.founders)
         is_whole = stages == list(range(len(cut.layers_per_stage))) and sum(cut.layers_per_stage) + 2 == layers
-        voters = [Voter(one.peer_id, 0, one.name, one.stage) for one in cut.founders]
         if not is_whole or min(cut.layers_per_stage) < 1 or cut.seats.keys() != {one.name for one in cut.founders}:
             raise ValueError("One of its cuts does not cover the model.")
-        if not is_signed(host, founding_text(run_id, voters), bytes.fromhex(cut.founding)):
+        if not _is_signed(cut, run_id, charter):
             raise ValueError("The host has not signed one of its cuts.")
         yield from ((one.peer_id, one.name, stage_layers(cut, one.stage)) for one in cut.founders)
+
+
+def _is_signed(cut: SignedCut, run_id: str, charter: Charter) -> bool:
+    text = founding_text(run_id, voters_of(cut.founders))
+    return is_signed(authority_id(charter.authority.encode()), text, bytes.fromhex(cut.founding))
+
+
+def with_signatures(state: ClubState, change: SignCuts) -> ClubState:
+    """Return the state in which the approved cuts have other signatures; see `is_signed_by_host`. Raises ValueError."""
+    plan = state.labs
+    if plan is None or not plan.cuts or len(plan.cuts) != len(change.foundings):
+        raise ValueError(UNSIGNED)
+    cuts = tuple(replace(cut, founding=founding) for cut, founding in zip(plan.cuts, change.foundings, strict=True))
+    later = state.later_cuts
+    if later is None:
+        later = CutAnew((), {}, state.model.limit, state.notice.settings["checkpoint.keepers"], plan.switch_s)
+    return replace(state, later_cuts=replace(later, cuts=cuts), endorsement=change.endorsement)
+
+
+def is_signed_by_host(state: ClubState) -> bool:
+    """Whether a host who has taken over has signed all that a switch needs."""
+    charter = state.charter
+    run_id = state.notice.run_id
+    cuts = state.labs.cuts if state.labs else ()
+    with contextlib.suppress(ValueError):  # any member may have asked for it
+        text = endorsement_text(run_id, charter.authority)
+        is_endorsed = PublicKey.parse(charter.owner).has_signed(text, bytes.fromhex(state.endorsement))
+        return is_endorsed and all(_is_signed(cut, run_id, charter) for cut in cuts)
+    return False

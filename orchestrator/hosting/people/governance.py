@@ -45,6 +45,7 @@ from orchestrator.telemetry.incidents.incident import names
 from orchestrator.trustee.key_folder import KeyFolder, local_keys
 from orchestrator.trustee.members import FURTHER_MACHINE, member_key
 from orchestrator.trustee.sealed_run import chosen_threshold
+from orchestrator.trustee.stored_runs import endorsement_text
 from sharding.plan.steering import described
 
 PROMPT = "Is the code the same, and do you agree (y/N)? "
@@ -127,6 +128,8 @@ def request_lines(state: ClubState, intention: Intention) -> list[str]:
             lines += run_change_lines(state, change)
         elif isinstance(change, log.CutAnew):
             lines = [*later_cut_lines(state, after), *lines]
+        elif isinstance(change, log.SignCuts):
+            lines.append("The training goes on with the same cuts, after one switch.")
         elif isinstance(change, log.SetHost) and (warning := new_host_warning(state)):
             lines.append(warning)
     return lines
@@ -134,7 +137,7 @@ def request_lines(state: ClubState, intention: Intention) -> list[str]:
 
 def new_host_warning(state: ClubState) -> str:
     """Return what a change of the host would cost the training under way; an empty text if there is none."""
-    if not state.versions or state.versions[-1].state is not VersionState.TRAINING:
+    if not state.versions or state.versions[-1].state is not VersionState.TRAINING or state.has_cuts:
         return ""
     return (
         f"Version {state.versions[-1].number} is still being trained, and a new host cannot continue that run. The "
@@ -372,10 +375,14 @@ class Governance:
         """Return the proposal that changes who admits newcomers."""
         return self.with_changes(log.SetAdmission(admission))
 
-    def with_own_host(self, authority: bytes, contacts: tuple[str, ...]) -> Charter:
-        """Return the proposal that makes this machine the host."""
-        own = self.own_key or member_key(self._name)
-        return self.with_changes(log.SetHost(self._name, str(own.key.public), authority.decode(), contacts))
+    def with_own_host(self, authority: bytes, contacts: tuple[str, ...], foundings: tuple[str, ...] = ()) -> Charter:
+        """Return the proposal that makes this machine the host. `foundings` are those of `SignCuts`, if it has cuts."""
+        key = (self.own_key or member_key(self._name)).key
+        host = log.SetHost(self._name, str(key.public), authority.decode(), contacts)
+        if not foundings:
+            return self.with_changes(host)
+        endorsement = key.sign(endorsement_text(self._run_id, host.authority))
+        return self.with_changes(log.SignCuts(foundings, endorsement.hex()), host)
 
     def without_version(self, number: int) -> Charter:
         """Return the proposal to forget a version."""

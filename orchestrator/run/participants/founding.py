@@ -14,7 +14,7 @@ from orchestrator.ledger.genesis import Genesis, founding_text
 
 def founding_signature(run_id: str, owner: Owner, members: Iterable[Member]) -> str:
     """Return the owner's signature of the participants with which a run begins, in hex."""
-    return owner.sign(founding_text(run_id, _voters(members))).hex()
+    return owner.sign(founding_text(run_id, voters_of(members))).hex()
 
 
 def genesis_of(config: RunConfig, members: Sequence[Member], authority: bytes, signature: str) -> Genesis | None:
@@ -28,8 +28,9 @@ def genesis_of(config: RunConfig, members: Sequence[Member], authority: bytes, s
     """
     if not signature:
         return Genesis(config.run_id, (), authority.decode(), "", shared_values(config)) if authority else None
-    return Genesis(config.run_id, _voters(members), authority.decode(), signature, shared_values(config))
+    return Genesis(config.run_id, voters_of(members), authority.decode(), signature, shared_values(config))
 
 
-def _voters(members: Iterable[Member]) -> tuple[Voter, ...]:
+def voters_of(members: Iterable[Member]) -> tuple[Voter, ...]:
+    """Return the participants with which a run begins, as its first view has them."""
     return tuple(Voter(member.peer_id, 0, member.name, member.stage) for member in members)

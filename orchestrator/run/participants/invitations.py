@@ -16,7 +16,8 @@ from actors.interface.spec import ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.storage.state_dir import DOOR
 from actors.transport.connections.address import check_reachable, join_address, split_address
-from actors.transport.security.identity import Identity, Owner
+from actors.transport.security.identity import Identity, Owner, authority_id, is_signed
+from actors.transport.security.succession import Succession
 from actors.transport.security.vouchers import Delegate
 from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.format.manifest import LEVEL
@@ -27,8 +28,9 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER as ROSTER
 from orchestrator.config.started_model import roster_entries
 from orchestrator.data.config import NO_CORPUS
+from orchestrator.ledger.genesis import founding_text
 from orchestrator.run.participants.addresses import configured_address, invited_address
-from orchestrator.run.participants.founding import founding_signature
+from orchestrator.run.participants.founding import founding_signature, voters_of
 from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
 from orchestrator.run.participants.specs import initial_participants, initial_specs, participant_spec
 from orchestrator.trustee.sealed_run import invitation_entries
@@ -193,8 +195,13 @@ def read_founding(config: RunConfig, members: Sequence[Member]) -> tuple[bytes, 
         roster = json.loads((folder / ROSTER).read_text()) if config.site.has_roster else {}
         signature = str(roster.get("signature", ""))
         places = [folder / name / "ca.pem" for name in ("owner", *(member.name for member in members))]
-        return next(place for place in places if place.exists()).read_bytes(), signature
-    except (OSError, ValueError, AttributeError, StopIteration):
+        known = [place.read_bytes() for place in places if place.exists()]
+        # A club's host may have changed, before this run or during it.
+        known += (one.encode() for member in members for one in Succession.load(folder / member.name).authorities)
+        text = founding_text(config.run_id, voters_of(members))
+        signers = (one for one in known if is_signed(authority_id(one), text, bytes.fromhex(signature)))
+        return next(signers, known[0]), signature
+    except (OSError, ValueError, AttributeError, IndexError):
         return b"", ""
 
 

@@ -138,7 +138,7 @@ class Recorder:
         """Begin a new ledger if the run continues the training of the present one, and return whether it does."""
         with contextlib.suppress(LedgerError):
             earlier = Ledger(self._folder).genesis
-            if self._report.first_era and is_same_training(earlier, genesis):
+            if self._report.first_era and is_same_training(genesis, earlier):
                 self._ledger.close()
                 folder = cut_folder(self._folder, earlier)
                 folder.mkdir(parents=True, exist_ok=True)

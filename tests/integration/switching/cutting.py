@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
 from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.hosting.founding.declarations import own_declaration
 from orchestrator.hosting.founding.joining import approve_founding
 from orchestrator.hosting.log.changes import CutAnew, Intention
 from orchestrator.hosting.people.governance import Governance
@@ -36,7 +38,10 @@ class Cutting(Founding):
         command(cut_anew=[])
         for lab in self._new:
             self._declare(lab)
-        command(cut_anew=[f"{lab.name}.declaration" for lab in self._new])
+        senders = self._guests if self._host.name != self._player.story.labs[0].name else self._new
+        for lab in senders:  # a successor has none
+            shutil.copy(own_declaration(self._machine(lab).folder), self._mail)
+        command(cut_anew=[f"{lab.name}.declaration" for lab in senders])
         (request,) = self._run(self._host, _own_requests)
         for lab in self._new:
             console = self._world.console(self._machine(lab))
@@ -44,6 +49,17 @@ class Cutting(Founding):
             jobs[lab.name].submit(0.0)
         self._player.jobs |= jobs
         return request
+
+    def take_over(self, trustees: Sequence[Lab]) -> None:
+        """Let the first lab become the host, with the consent of these others."""
+        self._mail.mkdir(exist_ok=True)
+        self._as_host(take_over=True)
+        (request,) = self._run(self._host, lambda: Governance(club_named(CLUB)).own_requests())
+        for lab in trustees:
+            self.consent(lab, request)
+        successor = self._machine(self._host)
+        self._player.play_until(lambda: successor.state.charter.host == successor.name)
+        self._as_host(take_over=True)
 
     def consent(self, lab: Lab, request: Intention) -> None:
         """Wait until the request has come to a lab, and run `tessera trustee approve` there."""

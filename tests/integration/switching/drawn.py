@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from checkpoint.catalog import catalog
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
 from tests.integration.switching.story import NewCuts
@@ -20,12 +21,20 @@ def _cut_anew(player: Player, wanted: NewCuts) -> None:
     """The story's strikes go on meanwhile. As few trustees consent as the club needs."""
     player.play_until(lambda: player.step >= wanted.step)
     labs = [lab for lab in player.story.labs if lab.name != wanted.without]
+    labs.sort(key=lambda lab: lab.name != wanted.successor)
+    trustees = labs[1 : len(player.story.labs) // 2 + 1]
+    asking = player.world.machines[labs[0].name]
+    if wanted.without or wanted.successor:  # a lab that was killed before the first checkpoint cannot be left out
+        player.play_until(lambda: asking.state and any(entry.manifest for entry in catalog(asking.store)))
     if wanted.without:
         player.leave(wanted.without)
     cutting = Cutting(player, [*labs, *filter(None, [wanted.newcomer])])
+    if wanted.successor:
+        cutting.take_over(trustees)
+        player.met.add("a host that has left" if wanted.without == player.story.labs[0].name else "a new host")
     # What a lab has held counts against its share for good.
     request = cutting.ask("layout.max_model_share=0.85")
-    for lab in labs[1 : len(player.story.labs) // 2 + 1]:
+    for lab in trustees:
         cutting.consent(lab, request)
     if wanted.without:
         player.met.add("a lab that has left")

@@ -47,6 +47,8 @@ class NewCuts:
     without: str = ""
     """A lab that leaves for good before."""
     newcomer: Lab | None = None
+    successor: str = ""
+    """A lab that becomes the host before, and then asks."""
 
 
 @dataclass(frozen=True)
@@ -114,6 +116,8 @@ OCCURRENCES = (
     "relay down",
     "a lab that has left",
     "a new lab",
+    "a new host",
+    "a host that has left",
     "cuts for a club without any",
     "a spike",
     "a blow at a spike",
@@ -148,7 +152,19 @@ def story_of(seed: int) -> Story:
         story = replace(story, labs=tuple(limited))
     if not change and rng.random() < 0.4:
         story = _with_new_cuts(rng, story)
-    return _with_one_lost_disk(_with_returns(story))
+    return _with_one_lost_disk(_with_returns(_with_successor(story)))
+
+
+def _with_successor(story: Story) -> Story:
+    """Let another lab take over in half of the stories in which a lab comes or goes. The host may be the one to go."""
+    rng = random.Random(f"successor {story.seed}")
+    wanted = story.new_cuts
+    if wanted is None or not story.has_cuts or rng.random() < 0.5:
+        return story
+    host, *guests = (lab.name for lab in story.labs)
+    without = wanted.without and rng.choice([host, host, wanted.without])
+    successor = rng.choice([name for name in guests if name != without])
+    return replace(story, steps=3 * STEPS, new_cuts=replace(wanted, without=without, successor=successor))
 
 
 def _with_one_lost_disk(story: Story) -> Story:

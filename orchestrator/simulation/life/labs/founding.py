@@ -155,7 +155,7 @@ class Founding:
         command()
 
     def _write_plans(self) -> None:
-        self._mail.mkdir()
+        self._mail.mkdir(exist_ok=True)
         sites = []
         for lab in self._story.labs:
             box = {"device": "cpu", "tflops": lab.speed / 10, "ranks": lab.ranks, "count": lab.boxes}

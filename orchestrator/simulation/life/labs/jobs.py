@@ -59,6 +59,7 @@ class Job:
     def __init__(self, world: LifeWorld, lab: Lab, machines: Sequence[Machine], met: set[str], *, hosts: bool) -> None:
         self.lab = lab
         self.machines = machines
+        self.hosts = hosts
         self.name = machines[0].name
         self.state = JobState.QUEUED
         self.starts_at = math.inf
@@ -74,7 +75,6 @@ class Job:
         """Whether its whole state directory is lost with them."""
         self._world = world
         self._met = met
-        self._hosts = hosts
         self._queued_s = 0.0
         self._rules: dict[str, IdleRule] = {}
         self._signalled_at = math.inf
@@ -167,7 +167,7 @@ class Job:
     def _command(self, machine: Machine) -> None:
         world = self._world
         console = world.console(machine)
-        if self._hosts and machine is self.machines[0]:
+        if self.hosts and machine is self.machines[0]:
             further = [f"train.steps={FURTHER_STEPS}", *self._settings] if self._continues else []
             code = host_command(host_options(continues=self._continues, set=further), "", console, world.system)
         else:

@@ -323,22 +323,22 @@ class LabsPlayer:
             with machine.in_use():
                 keys += [stored.key for stored in local_keys()]
             good = (entry.manifest for entry in catalog(machine.store) if entry.state is CheckpointState.GOOD)
-            manifests += [manifest for manifest in good if manifest and manifest.id.commit == last_step]
+            manifests += [(manifest, machine) for manifest in good if manifest and manifest.id.commit == last_step]
         problem = "no lab has its manifest"
         if manifests:
-            last = max(manifests, key=lambda manifest: manifest.id)
+            last, asking = max(manifests, key=lambda found: found[0].id)
             version = Version(1, checkpoint=last.id.folder, manifest=last.digest)
-            self._send_folders(last.id.folder)
+            self._send_folders(last.id.folder, asking)
             problems = (why_closed(world, version, stage, keys) for stage in range(self.story.stages))
             problem = next(filter(None, problems), "")
         if problem:
             raise ModelLost(world.seed, f"the last checkpoint is lost: {problem}", world.trace or Trace())
 
-    def _send_folders(self, checkpoint: str) -> None:
-        """Copy the labs' files to the host, as for an export. The replicas of a stage each write a part of it."""
-        own, *others = (machine.folder / KEPT / checkpoint for machine in self.world.machines.values())
-        for folder in others:
-            if folder.is_dir():
+    def _send_folders(self, checkpoint: str, asking: Machine) -> None:
+        """Copy the labs' files to one that has seen the end, as for an export. Replicas each write a part."""
+        own = asking.folder / KEPT / checkpoint
+        for folder in (machine.folder / KEPT / checkpoint for machine in self.world.machines.values()):
+            if folder != own and folder.is_dir():
                 shutil.copytree(folder, own, dirs_exist_ok=True, copy_function=_copy_if_missing)
 
 
