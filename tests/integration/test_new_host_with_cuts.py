@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.simulation.life.labs.story import Lab
+from orchestrator.simulation.trace import Violation
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.story import FOUR, SLOW, Story, Strike
 from tests.integration.test_switching import ALL, playing, trained_by
@@ -35,6 +36,9 @@ def test_a_host_that_hands_over_trains_on_as_a_guest():
     with playing(Story(32, steps=60)) as player:
         player.play_until(lambda: player.step >= 5)
         Cutting(player, [EAST, NORTH, SOUTH, WEST]).take_over([NORTH])
+        player.play_until(lambda: player.world.machines["north"].state.charter.host == "east")
+        with pytest.raises(Violation, match="Only the host, east, can ask"):
+            Cutting(player, FOUR).ask()
         player.play_until(lambda: len(trained_by(player)) == 2)
         player.strike(Strike("east", 0))
     assert trained_by(player)[:3] == [ALL, ALL, ALL - {"east"}]

@@ -18,11 +18,13 @@ from orchestrator.hosting.switching.progress import Progress
 from orchestrator.hosting.switching.rule import ABSENT_S
 from orchestrator.simulation.life.labs.jobs import JobState
 from orchestrator.simulation.life.labs.login_node import on_login_node
-from orchestrator.simulation.life.labs.story import NAMES, Lab
+from orchestrator.simulation.life.labs.story import NAMES, Blow, Lab
 from orchestrator.simulation.life.machine import CLUB
 from orchestrator.simulation.life.world import LifeWorld
+from orchestrator.simulation.trace import Violation
+from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
-from tests.integration.switching.story import SLOW, Story, Strike
+from tests.integration.switching.story import FOUR, SLOW, Story, Strike
 
 pytestmark = pytest.mark.slow
 
@@ -110,3 +112,13 @@ def test_the_commands_of_a_club_with_one_cut_cannot_strand_a_training_with_sever
             at_east(lambda: rules.with_own_host(Owner.load_or_create(world.folder / "another").ca_pem, ()))
         with pytest.raises(ConfigError, match="--take-over"):
             at_east(lambda: rules.without("north"))
+
+
+def test_a_lab_that_is_killed_before_the_first_checkpoint_cannot_be_left_out():
+    with LifeWorld(9) as world:
+        player = Player(world, Story(9, steps=200))
+        player.begin()
+        player.play_until(lambda: player.step >= 1 and world.machines["north"].state)
+        player.strike(Strike("west", 0, Blow.KILL, away_s=math.inf))
+        with pytest.raises(Violation, match="knows no checkpoint yet"):
+            Cutting(player, FOUR[:3]).ask("layout.max_model_share=0.85")

@@ -15,6 +15,7 @@ find their run on the disk. Declarations only take the place of the applications
     joining.py         another lab's two commands
     majorities.py      plans and signs a cut for each majority
     newcomers.py       what a new lab approves when a training is cut anew
+    taking_over.py     another lab becomes the host of labs with several cuts
 
 `formats/approval.py` says what an approval covers.
 `folder/lab_seats.py` says how a job uses its cards, and whether they fit its seat.

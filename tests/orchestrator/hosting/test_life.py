@@ -238,6 +238,16 @@ def test_a_guest_who_has_finished_helps_the_others_to_finish():
     assert kinds(machine.handle(UNFINISHED_S, answer(TRAINS_1))) == [life.StartRun]
 
 
+@pytest.mark.parametrize(("is_left_out", "effect"), [(True, life.EndJob), (False, life.StartRun)])
+def test_only_a_lab_of_the_last_cut_helps_the_others_to_finish(is_left_out, effect):
+    trains = replace(TRAINS_1, settings=TRAINS_1.settings | {"serve.after_training": False})
+    machine = GuestLife(is_job=True, is_left_out=is_left_out)
+    machine.handle(0, life.Inspected(begun(trains, has_finished=True)))
+    assert kinds(machine.handle(0, answer(trains))) == [life.Wait]
+    machine.handle(SLOW_WATCH_S, life.Tick())
+    assert kinds(machine.handle(SLOW_WATCH_S, answer(trains))) == [effect]
+
+
 def test_a_guest_returns_to_serving_when_the_host_gives_her_gathering_up():
     machine = guest(begun(SERVES_1))
     machine.handle(0, answer(notice(3, done(FIRST), SECOND, founders=())))

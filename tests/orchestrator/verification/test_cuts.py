@@ -9,9 +9,11 @@ import pytest
 
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
+from actors.transport.security.identity import Owner
 from orchestrator.config.loading import shared_values
 from orchestrator.config.run_config import RunConfig
 from orchestrator.ledger.cuts import cut_folder, first_era
+from orchestrator.ledger.genesis import fingerprint, founding_text
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.verification.cuts import ProvenTraining
 from orchestrator.verification.proven_run import follow
@@ -27,16 +29,21 @@ class Cuts:
         self.first.write()
         self.report = folder / "report"
 
-    def write(self, timeline, resumed, steps, serve=None, rollback=None):
+    def write(self, timeline, resumed, steps, serve=None, rollback=None, host=None, former=()):
         """Return the folder of a run that continues a (timeline, commit). `rollback` is (step, commit)."""
         settings = self.first.genesis.settings
         start = {"first_timeline": timeline, "keepers": 2}
+        if former:
+            start["earlier_owners"] = [fingerprint(owner.ca_pem.decode()) for owner in former]
         if resumed is not None:
             start |= {"resume_timeline": resumed[0], "resume_commit": resumed[1], "resume_manifest": "hash"}
         changes = {"checkpoint": start, "layout": {"majority_cuts": True}, "serve": {"after_training": False}}
         changes["serve"] |= serve or {}
         settings = {**settings, **{section: settings.get(section, {}) | one for section, one in changes.items()}}
         genesis = replace(self.first.genesis, settings=settings)
+        if host is not None:
+            signature = host.sign(founding_text(genesis.run_id, genesis.view.members)).hex()
+            genesis = replace(genesis, authority=host.ca_pem.decode(), signature=signature)
         members = tuple(replace(member, generation=1) for member in genesis.view.members)
         stages = {member.name: member.stage for member in members}
         decisions = [Decision(1, 1, members, steps[0])]
@@ -100,3 +107,13 @@ def test_the_first_cut_counts_although_only_it_has_answered_with_an_earlier_vers
     cuts.write(0, None, range(2), serve={"while_training": True, "published": "t0000-c0000000009:ab"})
     training = cuts.training(cuts.write(2, (0, 2), range(2, 4)))
     assert (training.run.problem, training.steps) == ("", 4)
+
+
+def test_the_cuts_of_another_host_count_only_if_the_members_have_named_that_host(cuts, tmp_path):
+    successor, stranger = (Owner.create(tmp_path / name) for name in ("successor", "stranger"))
+    cuts.write(0, None, range(2))
+    training = cuts.training(cuts.write(2, (0, 2), range(2, 4), host=successor, former=[cuts.first.owner]))
+    assert (training.run.problem, training.steps) == ("", 4)
+
+    run = cuts.training(cuts.write(1, (0, 2), range(2, 4), host=successor, former=[stranger])).run
+    assert run.has_gap
