@@ -85,7 +85,8 @@ class CheckpointConfig:
     club: str = ""
     """The hash of the club's first charter, which approvals name. The host sets it."""
     earlier_owners: list[str] = field(default_factory=list, hash=False)
-    """The fingerprints of a club's former hosts, who may have begun earlier cuts of this training. Its log sets it."""
+    """The hosts of earlier cuts of this training: a fingerprint, `:`, and the next host's first timeline. A club's log
+    sets it."""
     resumed_changes: str = ""
     """What `tessera set` has changed before the resumed checkpoint, as JSON. The launcher sets it."""
     resumed_losses: list[float] = field(default_factory=list, hash=False)

@@ -24,7 +24,7 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training, hosted_here
 from orchestrator.hosting.folder.start import FOLLOWING, RESTART_S
 from orchestrator.hosting.network.asking import NETWORK, Network
-from orchestrator.hosting.short_visits import send_mail
+from orchestrator.hosting.short_visits import exchange_mail, send_mail
 from orchestrator.hosting.switching.stopping import post_stop, stops_by_mail
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
@@ -113,6 +113,7 @@ def _club_with_cuts(run_id: str, training: Training | None) -> ClubFolder | None
 
 def stop_labs(club: ClubFolder, say: Callable[[str], None], now: float, network: Network = NETWORK) -> int:
     """Send the host's word to labs with several cuts, without waiting. Raises ConfigError at another lab."""
+    club = exchange_mail(club, network)  # another lab may have become the host
     post_stop(club, now)
     say(
         f"Run {club.notice.run_id} writes a checkpoint, and then its jobs end. A requeued job ends when it starts, and "

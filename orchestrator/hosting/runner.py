@@ -43,6 +43,11 @@ OF_A_MACHINE = (
 )
 """The settings of a former host that its machine keeps as a guest."""
 
+_STILL_TRAINING = (
+    "As far as this lab knows, the training has not ended, so this job takes part in it. If the job ends with it, "
+    "submit it again to train further."
+)
+
 
 def host(
     config: RunConfig,
@@ -65,6 +70,8 @@ def host(
     if is_succeeded(training):
         return _join_successor(training, config, options, given, console, system)
     if _has_inherited_training(training, options, system):
+        if options.changes_version and not system.is_restarted:
+            console.print(_STILL_TRAINING, highlight=False, soft_wrap=True)
         return _as_guest(training, config, options, given, console, system)
     if not system.is_restarted and options.changes_version:
         replace_command(config, training, options, given, console, system)

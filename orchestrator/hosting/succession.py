@@ -41,6 +41,13 @@ LOCK = "take-over.lock"
 LOOK_S = 1.0
 OF_THE_CLUB = ("model.", "layout.", "checkpoint.keepers", "data.tokenizer")
 """The settings that a successor gets from the club, whatever her config file says. No version can change them."""
+_OF_A_CUT = (
+    "layout.stages",
+    "layout.layers_per_stage",
+    "layout.majority_cuts",
+    "layout.max_model_share",
+    "checkpoint.keepers",
+)
 
 
 def is_succeeded(training: Training) -> bool:
@@ -74,6 +81,9 @@ def inherited_settings(club: ClubFolder) -> tuple[dict[str, Any], dict[str, Any]
     fixed = {key: value for key, value in settings.items() if key.startswith(OF_THE_CLUB)}
     if layers := settings.get("layout.layers_per_stage"):  # a notice leaves out defaults, but a host has others
         fixed["layout.stages"] = len(layers)
+    if club.notice.labs is not None and (record := Training.find(club.name)) is not None:
+        # A repeated command must ask for the same training, whichever cut it has by now.
+        fixed |= {key: record.asked[key] for key in _OF_A_CUT if key in record.asked}
     fixed |= {key: settings.get(key, "") for key in SOURCE} | _own_model(club)
     recipe = {key: value for key, value in club.notice.recipe.items() if is_in_recipe(key, value)}
     url = settings.get("checkpoint.url") or settings.get("checkpoint.resume")
@@ -220,6 +230,8 @@ def _await_consent(
         settled = state.outcome(intention.digest)
         if settled is not None and settled.entry > since:
             raise ConfigError(f"{club.folder.name} does not become the host. {settled.problem}".strip())
+        if state.has_cuts:
+            raise ConfigError("The trustees have approved several cuts, which a host signs. Repeat this command.")
         if state.entry > since + mailbox.LIFETIME:
             raise ConfigError("The request has waited too long. Repeat this command.")
         follow_log()

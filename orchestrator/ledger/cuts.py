@@ -6,6 +6,7 @@ settings that a run's members have signed name the checkpoint that it continues,
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -57,13 +58,20 @@ def is_same_training(one: Genesis, other: Genesis) -> bool:
 
     `other` may also be of a former host, whom the members of `one` have named.
     """
-    former = one.settings["checkpoint"].get("earlier_owners", ())
-    if other.authority != one.authority and fingerprint(other.authority) not in former:
+    if not _timelines_of(other.authority, one):
         return False
     if _only_serves(one.settings) != _only_serves(other.settings):
         return False
     first, second = ({k: v for k, v in x.settings.items() if k not in _OF_ONE_CUT} for x in (one, other))
     return (one.run_id, first) == (other.run_id, second)
+
+
+def _timelines_of(authority: str, genesis: Genesis) -> float:
+    """Return how many timelines of a run's training an owner may have begun. A former host's have an end."""
+    if authority == genesis.authority:
+        return math.inf
+    former = (str(one).partition(":") for one in genesis.settings["checkpoint"].get("earlier_owners", ()))
+    return max((int(end) for owner, _, end in former if end.isdecimal() and owner == fingerprint(authority)), default=0)
 
 
 def cut_folder(report: Path, genesis: Genesis) -> Path:
@@ -75,6 +83,7 @@ def earlier_runs(genesis: Genesis, known: Iterable[Genesis]) -> Iterator[tuple[G
     """Yield the known runs that lead to one, the newest first, each with the commit up to which its steps count."""
     same = [other for other in known if is_same_training(genesis, other)]
     for earlier in sorted(same, key=first_timeline, reverse=True):
-        if first_era(genesis.settings) and first_timeline(earlier) <= resumed_timeline(genesis):
+        end = _timelines_of(earlier.authority, genesis)
+        if first_era(genesis.settings) and first_timeline(earlier) <= resumed_timeline(genesis) < end:
             yield earlier, first_commit(genesis)
             genesis = earlier

@@ -28,6 +28,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PublicKey
+from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
 from checkpoint.storage.user_folders import UnusableFolderError, checked_name
 from orchestrator.ledger.genesis import Genesis, fingerprint
@@ -220,7 +221,10 @@ class StoredRuns:
         if (owner := user()) and (manifest.seal is None or manifest.seal.owner != owner):
             older = catalog(self.store)
             seals = [one.manifest.seal for one in older if one.manifest is not None and one.id < manifest.id]
-            if any(seal is not None and seal.owner == owner for seal in seals):
+            own = [seal for seal in seals if seal is not None and seal.owner == owner]
+            # A club's trustees may have given it another host since.
+            later_owners = {charter.owner for seal in own[:1] for charter in charters_after(self.store, seal)}
+            if own and (manifest.seal is None or manifest.seal.owner not in later_owners):
                 return DamagedError(manifest.id.manifest, "is not sealed for you, as older checkpoints there are")
         try:
             is_proven = manifest.seal is None or self.naming(manifest) is not None

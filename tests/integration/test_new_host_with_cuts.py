@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
+from orchestrator.config.run_config import ConfigError
+from orchestrator.export.places import find_checkpoint
+from orchestrator.hosting.founding.joining import approve_founding
+from orchestrator.hosting.remembered import RememberedHost
+from orchestrator.simulation.life.labs.login_node import on_login_node
 from orchestrator.simulation.life.labs.story import Lab
+from orchestrator.simulation.life.machine import CLUB
 from orchestrator.simulation.trace import Violation
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.story import FOUR, SLOW, Story, Strike
+from tests.integration.test_steering_with_cuts import stop_at
 from tests.integration.test_switching import ALL, playing, trained_by
 
 pytestmark = pytest.mark.slow
@@ -22,6 +31,8 @@ def test_the_labs_go_on_without_a_host_that_has_left_for_good_and_take_in_a_new_
         player.leave("north")
         cutting = Cutting(player, [EAST, SOUTH, WEST, hill])
         cutting.take_over([SOUTH, WEST])
+        with pytest.raises(ConfigError, match="Only the host, east, can stop"):
+            stop_at(player, "north")
         request = cutting.ask("layout.max_model_share=0.85")
         for lab in (SOUTH, WEST):
             cutting.consent(lab, request)
@@ -30,6 +41,23 @@ def test_the_labs_go_on_without_a_host_that_has_left_for_good_and_take_in_a_new_
         player.strike(Strike("east", 0))
     assert {"south", "west", "hill"} in trained_by(player)
     assert set(player.commits.values()) == {1}
+
+
+def test_a_former_host_approves_a_run_with_another_copy_of_the_corpus(tmp_path):
+    with playing(Story(34, steps=30)) as player:
+        player.play_until(lambda: player.step >= 5)
+        Cutting(player, [EAST, NORTH, SOUTH, WEST]).take_over([NORTH])
+        player.play_until(lambda: len(trained_by(player)) == 2)
+        world, north = player.world, player.world.machines["north"]
+
+        def approve():
+            source = RememberedHost.find(CLUB).settings["data.source"]
+            copy = str(tmp_path / Path(source).name)
+            Path(copy).symlink_to(source)
+            assert approve_founding(Path(CLUB), "", world.console(north), [f"data.source={copy}"], world.system)
+            assert RememberedHost.find(CLUB).settings["data.source"] == copy
+
+        on_login_node(world, north, approve)
 
 
 def test_a_host_that_hands_over_trains_on_as_a_guest():
@@ -41,6 +69,9 @@ def test_a_host_that_hands_over_trains_on_as_a_guest():
             Cutting(player, FOUR).ask()
         player.play_until(lambda: len(trained_by(player)) == 2)
         player.strike(Strike("east", 0))
+        player.play_until(player.is_over)
+        found = on_login_node(player.world, player.world.machines["north"], lambda: find_checkpoint(CLUB, best=False))
+    assert found.manifest.id.commit == player.step, "the former host would export an older model"
     assert trained_by(player)[:3] == [ALL, ALL, ALL - {"east"}]
     assert set(player.commits.values()) == {1}
 
@@ -57,6 +88,7 @@ def test_a_successor_trains_further(has_switched):
         for job in player.jobs.values():
             job.submit_again(0.0, continues=True, settings=["train.steps=25"] * (job.name == "east"))
         player.play_until(lambda: player.step >= end + 3)
-        player.strike(Strike("east", 0))
+        player.strike(Strike("west", 0, away_s=600.0))
+        player.play_until(lambda: "west" not in trained_by(player)[-1])
+        player.strike(Strike("east", 0))  # its repeated command finds another cut than the one it has begun with
     assert player.step == end + 25 and set(player.commits.values()) == {1}
-    assert ALL - {"east"} in trained_by(player)

@@ -14,8 +14,9 @@ from actors.participant.storage.state_dir import DECLARED_BOX, joined_folders
 from actors.transport.security.identity import Identity
 from checkpoint.format.seal import key_name
 from orchestrator.config.given import from_argument
+from orchestrator.config.loading import plain_values
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.backup import remember_command
+from orchestrator.hosting.backup import remember_command, remember_settings
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import FILE
 from orchestrator.hosting.folder.lab_seats import degrees_text
@@ -42,7 +43,7 @@ from orchestrator.hosting.founding.majorities import second_identity
 from orchestrator.hosting.founding.newcomers import Invitation
 from orchestrator.hosting.log.head import current_notice
 from orchestrator.hosting.people.governance import Question, ask
-from orchestrator.hosting.remembered import remembered_guest
+from orchestrator.hosting.remembered import RememberedHost, remembered_guest
 from orchestrator.hosting.switching.cut_text import cut_lines
 from orchestrator.hosting.switching.cuts import has_cuts
 from orchestrator.hosting.system import SYSTEM, System
@@ -217,8 +218,11 @@ def _is_agreed(question: Question, console: Console, *, has_code: bool) -> bool:
 def _remember(folders: Sequence[Path], settings: Sequence[str]) -> None:
     for folder in folders if settings else ():
         ticket, own = remembered_guest(folder, settings)
-        if ticket:  # a former host has none
+        if ticket:
             remember_command(folder, ["join", ticket, *own])
+        elif (hosted := RememberedHost.find(folder.parent.name, folder.name)) is not None:  # a former host
+            given = {key: value for word in settings for key, value in from_argument(word).items()}
+            remember_settings(folder, hosted.layers(None, given)[0] | plain_values(given, list(given)))
 
 
 def check_lab_corpus(

@@ -57,8 +57,8 @@ def switched(state: ClubState, switch: SwitchCut) -> ClubState:
         settings |= {"serve.published": "", "serve.versions": [], "serve.while_training": False}
     sealed = None
     if state.endorsement:
-        former = {fingerprint(one.authority) for one in state.charters if one.authority != charter.authority}
-        settings["checkpoint.earlier_owners"] = sorted(former)
+        if former := _earlier_owners(state, settings.get("checkpoint.first_timeline")):
+            settings["checkpoint.earlier_owners"] = former
         sealed = {"sealed": {"keys": {OWNER: charter.owner}, "endorsement": state.endorsement}}
     start = CutStart(before.number + 1, cut, settings, state.club, charter.digest, charter.host, sealed)
     run = start.added_to(state.run.encode()).decode()
@@ -68,6 +68,16 @@ def switched(state: ClubState, switch: SwitchCut) -> ClubState:
     rollbacks = enumerate(switch.rollbacks, before.first_timeline + 1)
     branches = (*state.branches, *rollbacks, (after.first_timeline, after.settings["checkpoint.resume_commit"]))
     return replace(state, run=run, applied_settings=applied, branches=branches[-MAX_BRANCHES:])
+
+
+def _earlier_owners(state: ClubState, timeline: object) -> list[str]:
+    """Return `checkpoint.earlier_owners` for the run that follows the present one, and begins with a timeline."""
+    notice = state.notice
+    text = founding_text(notice.run_id, voters_of(notice.founders))
+    former = sorted({one.authority for one in state.charters} - {state.charter.authority})
+    signers = (one for one in former if is_signed(authority_id(one.encode()), text, bytes.fromhex(notice.founding)))
+    named = notice.settings.get("checkpoint.earlier_owners", ())
+    return [*named, *(f"{fingerprint(signer)}:{timeline}" for signer in signers)]
 
 
 def why_not_begun(plan: LabsPlan, notice: Notice, charter: Charter) -> str:

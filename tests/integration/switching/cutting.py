@@ -58,7 +58,7 @@ class Cutting(Founding):
         for lab in trustees:
             self.consent(lab, request)
         successor = self._machine(self._host)
-        self._player.play_until(lambda: successor.state.charter.host == successor.name)
+        self._player.play_until(lambda: successor.state and successor.state.charter.host == successor.name)
         self._as_host(take_over=True)
 
     def consent(self, lab: Lab, request: Intention) -> None:

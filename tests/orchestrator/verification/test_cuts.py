@@ -34,7 +34,7 @@ class Cuts:
         settings = self.first.genesis.settings
         start = {"first_timeline": timeline, "keepers": 2}
         if former:
-            start["earlier_owners"] = [fingerprint(owner.ca_pem.decode()) for owner in former]
+            start["earlier_owners"] = [f"{fingerprint(owner.ca_pem.decode())}:{end}" for owner, end in former]
         if resumed is not None:
             start |= {"resume_timeline": resumed[0], "resume_commit": resumed[1], "resume_manifest": "hash"}
         changes = {"checkpoint": start, "layout": {"majority_cuts": True}, "serve": {"after_training": False}}
@@ -112,8 +112,15 @@ def test_the_first_cut_counts_although_only_it_has_answered_with_an_earlier_vers
 def test_the_cuts_of_another_host_count_only_if_the_members_have_named_that_host(cuts, tmp_path):
     successor, stranger = (Owner.create(tmp_path / name) for name in ("successor", "stranger"))
     cuts.write(0, None, range(2))
-    training = cuts.training(cuts.write(2, (0, 2), range(2, 4), host=successor, former=[cuts.first.owner]))
+    training = cuts.training(cuts.write(2, (0, 2), range(2, 4), host=successor, former=[(cuts.first.owner, 2)]))
     assert (training.run.problem, training.steps) == ("", 4)
 
-    run = cuts.training(cuts.write(1, (0, 2), range(2, 4), host=successor, former=[stranger])).run
+    run = cuts.training(cuts.write(1, (0, 2), range(2, 4), host=successor, former=[(stranger, 1)])).run
     assert run.has_gap
+
+
+def test_a_former_host_cannot_write_the_history_after_its_time(cuts, tmp_path):
+    cuts.write(3, (0, 0), range(6))
+    newest = cuts.write(4, (3, 6), range(6, 8), host=Owner.create(tmp_path / "next"), former=[(cuts.first.owner, 2)])
+    training = cuts.training(newest)
+    assert training.run.has_gap and training.cuts == 1
