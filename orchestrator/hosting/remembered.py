@@ -24,6 +24,8 @@ from orchestrator.hosting.folder.lab_seats import free_seat
 from orchestrator.joining.last_join import last_join
 
 SOURCES = {"data.source", "data.mix"}
+OF_A_LAB = ("local.", "limits.", "mesh.proxy", "data.source", "data.mix", "data.validation", "data.tokenizer")
+"""The host's settings that its further boxes get, too."""
 _SETTINGS = TypeAdapter(dict[str, Any])
 
 

@@ -17,11 +17,11 @@ from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.host_record import FILE, Training
 from orchestrator.hosting.folder.stored_state import approve_last_hosted, standing_of
 from orchestrator.hosting.formats.notice import is_signed_by
-from orchestrator.hosting.founding.hosting import OF_A_LAB
 from orchestrator.hosting.guest import HOSTED, GuestCommand
 from orchestrator.hosting.host import HostCommand, HostOptions, replace_command
 from orchestrator.hosting.job_end import begin_guests_job, fetch_held_mail
 from orchestrator.hosting.log.head import stored_head
+from orchestrator.hosting.remembered import OF_A_LAB
 from orchestrator.hosting.succession import is_succeeded
 from orchestrator.hosting.switcher import with_switches
 from orchestrator.hosting.switching.cuts import approved_plan

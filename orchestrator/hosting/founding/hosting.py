@@ -44,7 +44,7 @@ from orchestrator.hosting.host_drafts import RunDrafter
 from orchestrator.hosting.life.goals import Refusal, first_goal
 from orchestrator.hosting.log.head import current_notice
 from orchestrator.hosting.network.port import relay_line
-from orchestrator.hosting.remembered import remember_files
+from orchestrator.hosting.remembered import OF_A_LAB, remember_files
 from orchestrator.hosting.switching.cuts import has_cuts
 from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.hosting.tickets import hosted_ticket
@@ -63,8 +63,6 @@ INVITED = "invited.txt"
 OWN_CORPUS = "To name its own copy of the corpus, a lab adds data.source= and the path of that copy to this command."
 TICKET_S = 90 * 86400
 """The time that a lab has to declare itself."""
-OF_A_LAB = ("local.", "limits.", "mesh.proxy", "data.source", "data.mix", "data.validation", "data.tokenizer")
-"""The host's settings that its further boxes get, too."""
 
 
 def invite_labs(

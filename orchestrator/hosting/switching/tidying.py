@@ -17,7 +17,6 @@ from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import pinned_checkpoints
 from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.log.run_rules import commit_of
-from orchestrator.hosting.versions.room import DATA
 
 
 class Tidying:
@@ -42,7 +41,7 @@ class Tidying:
         wanted = self._wanted_commits()
         for id in outdated(recent_catalog(store, policy), policy, now):
             is_needed = id in needed or id.folder in pinned or id.timeline < first or id.commit in wanted
-            if not is_needed and not any(path.endswith(DATA) for path in store.files(id.folder)):
+            if not is_needed and not any(path.endswith(".distcp") for path in store.files(id.folder)):
                 store.delete([id.manifest])  # a reader must not take the rest for a checkpoint
                 store.delete_folder(id.folder)
         self._seen = ids

@@ -34,13 +34,17 @@ CY = "cc" * 32
 HALVES = ((0, 2), (2, 4))
 
 
+class _WithoutNotice(ClubState):
+    labs = None
+
+
 def club(count=3):
     trustees = tuple(str(key.public) for key in KEYS.values())[:count]
     names = ["Olga", *list(KEYS)[1:count]]
     seats = tuple(sorted(Seat(x, f"site-{x.lower()}", f"{n:02}" * 32, (HALVES[n % 2],)) for n, x in enumerate(names)))
     charter = Charter("club", trustees, count // 2 + 1, trustees[0], "Olga", "hers", "trustees", seats)
     versions = tuple(Version(number, VersionState.FINISHED, checkpoint=f"c{number}") for number in (1, 2))
-    return ClubState(1, "", versions, 2, Model((0.25,) * 4, HALVES, 0.6), charters=(charter,))
+    return _WithoutNotice(1, "", versions, 2, Model((0.25,) * 4, HALVES, 0.6), charters=(charter,))
 
 
 def signed(state, change, agreeing, refusing="", machine=""):

@@ -480,5 +480,6 @@ def test_a_job_keeps_its_nodes_as_long_as_its_queue_has_lately_kept_it(slurm, mo
         stepped = IdleState(LIMITED, "", has_stepped=True)
         return bool(watch_at(slurm, fields, (0, stepped), (100, ABSENT), (now, ABSENT))[0])
 
-    assert not requeues_by(0, 5, 5 * 3600) and requeues_by(0, 5, 5 * 3600 + 100)
+    # Its five hours end just after a common start, so it also waits for the labs that come then.
+    assert not requeues_by(0, 5, 5 * 3600 + 599) and requeues_by(0, 5, 5 * 3600 + 600)
     assert [requeues_by(attempt, 0, 700) for attempt in range(1, 6)] == [False] * 4 + [True]
