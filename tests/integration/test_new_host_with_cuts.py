@@ -10,6 +10,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.export.places import find_checkpoint
 from orchestrator.hosting.founding.joining import approve_founding
 from orchestrator.hosting.remembered import RememberedHost
+from orchestrator.simulation.life.labs.jobs import JobState
 from orchestrator.simulation.life.labs.login_node import on_login_node
 from orchestrator.simulation.life.labs.story import Lab
 from orchestrator.simulation.life.machine import CLUB
@@ -68,10 +69,11 @@ def test_a_host_that_hands_over_trains_on_as_a_guest():
         with pytest.raises(Violation, match="Only the host, east, can ask"):
             Cutting(player, FOUR).ask()
         player.play_until(lambda: len(trained_by(player)) == 2)
-        player.strike(Strike("east", 0))
-        player.play_until(player.is_over)
+        handed_over = player.step
+        player.play_until(lambda: player.step >= handed_over + 10)
         found = on_login_node(player.world, player.world.machines["north"], lambda: find_checkpoint(CLUB, best=False))
-    assert found.manifest.id.commit == player.step, "the former host would export an older model"
+        assert found.manifest.id.commit > handed_over, "the former host would export a model of its own time"
+        player.strike(Strike("east", 0))
     assert trained_by(player)[:3] == [ALL, ALL, ALL - {"east"}]
     assert set(player.commits.values()) == {1}
 
@@ -91,4 +93,8 @@ def test_a_successor_trains_further(has_switched):
         player.strike(Strike("west", 0, away_s=600.0))
         player.play_until(lambda: "west" not in trained_by(player)[-1])
         player.strike(Strike("east", 0))  # its repeated command finds another cut than the one it has begun with
+        player.play_until(lambda: player.jobs["east"].state is JobState.QUEUED)
+        step = player.step
+        player.play_until(lambda: player.step > step + 2)
+        assert "east" in trained_by(player)[-1]
     assert player.step == end + 25 and set(player.commits.values()) == {1}
