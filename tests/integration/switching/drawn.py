@@ -30,7 +30,10 @@ def _cut_anew(player: Player, wanted: NewCuts) -> None:
         player.leave(wanted.without)
     cutting = Cutting(player, [*labs, *filter(None, [wanted.newcomer])])
     if wanted.successor:
-        cutting.take_over(trustees)
+        host = player.story.labs[0]
+        guests = [lab for lab in labs[1:] if lab != host][: len(trustees)]
+        is_handed_over = host in labs and (len(guests) < len(trustees) or player.story.seed // 4 % 2 == 0)
+        cutting.take_over([host] if is_handed_over else guests)  # the host's consent is enough
         player.met.add("a host that has left" if wanted.without == player.story.labs[0].name else "a new host")
     # What a lab has held counts against its share for good.
     request = cutting.ask("layout.max_model_share=0.85")
