@@ -13,7 +13,6 @@ import math
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -30,6 +29,7 @@ from benchmarks.open.journey import RUN, Story, busy_s
 from benchmarks.testbed import s3_server
 from benchmarks.testbed.loopback_club import LoopbackFriend
 from benchmarks.testbed.netlab.club import HANGS_S, say
+from orchestrator.demos.machines import free_ports
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.public_page.health import state_at
 from orchestrator.public_page.summary import Summary
@@ -83,7 +83,7 @@ class JobLab(LoopbackFriend):
         ray["RAY_DASHBOARD_STARTUP_TIMEOUT_S"] = "600"  # on a busy machine, Ray would go on without its job server
         folder.mkdir()
         super().__init__(folder, temp, private_environment(folder) | ray | variables)
-        self._ports = dict(zip(("port", "dashboard-port", "dashboard-agent-listen-port"), _free_ports(3), strict=True))
+        self._ports = dict(zip(("port", "dashboard-port", "dashboard-agent-listen-port"), free_ports(3), strict=True))
 
     def _ray(self, output: str, *arguments: str) -> subprocess.Popen[bytes]:
         with (self.folder / output).open("ab") as file:
@@ -171,7 +171,7 @@ class Unattended(Story):
         self.visitor.client.create_bucket(Bucket="lab")
         self._hand_out_key()
         self._lab.start_ray()
-        door, *ports = _free_ports(1 + len(HOSTS))
+        door, *ports = free_ports(1 + len(HOSTS))
         addresses = [f"--address={host}:{port}" for host, port in zip(HOSTS, ports, strict=True)]
         invitation = self.owner.folder / "invitation"
         self.owner.run("invite", "--out", str(invitation), *addresses, *CONFIG)
@@ -265,7 +265,7 @@ class Unattended(Story):
 def play(folder: Path) -> dict[str, float]:
     """Return the figures of a story whose machines have their files in this folder."""
     with contextlib.ExitStack() as stack:
-        bucket = stack.enter_context(s3_server.s3_server(_keys("first-key"), _free_ports(len(s3_server.PORTS))))
+        bucket = stack.enter_context(s3_server.s3_server(_keys("first-key"), free_ports(len(s3_server.PORTS))))
         variables = {"AWS_ENDPOINT_URL": bucket.endpoint, "AWS_DEFAULT_REGION": s3_server.REGION}
         variables["AWS_EC2_METADATA_DISABLED"] = "true"
         folders = [tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp", ignore_cleanup_errors=True) for _ in range(3)]
@@ -328,8 +328,3 @@ def _client(endpoint: str) -> Any:
     impatient = Config(retries={"total_max_attempts": 1}, connect_timeout=2, read_timeout=10)
     keys = {"aws_access_key_id": "visitor", "aws_secret_access_key": s3_server.SECRET}
     return boto3.client("s3", endpoint_url=endpoint, region_name=s3_server.REGION, config=impatient, **keys)
-
-
-def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("", 0))).getsockname()[1] for _ in range(count)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import secrets
 import shlex
 import site
@@ -23,6 +24,8 @@ TESSERA = ("-P", "-m", "orchestrator")
 RAY = ("-P", "-m", "ray.scripts.scripts")
 _NOT_INHERITED = ("RAY_", "XDG_")
 """The user's variables could lead to another cluster, or into the user's own folders."""
+_PORTS = range(20_000, 32_768)
+"""The system hands out higher ones by itself, and might give one to another program before Ray has opened it."""
 
 
 @dataclass(frozen=True)
@@ -95,7 +98,7 @@ class Lab(Machine):
         }
         super().__init__(home, logs, variables)
         names = ("port", "dashboard-port", "dashboard-agent-listen-port", "ray-client-server-port", "door")
-        self._ports = dict(zip(names, _free_ports(len(names)), strict=True))
+        self._ports = dict(zip(names, free_ports(len(names)), strict=True))
         self.door = f"{LOOPBACK}:{self._ports.pop('door')}"
         self.dashboard = f"http://{LOOPBACK}:{self._ports['dashboard-port']}"
 
@@ -115,6 +118,12 @@ class Lab(Machine):
         return self.start("lab", [*RAY, "job", "submit", *where, "--", "sh", str(script), *arguments])
 
 
-def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for _ in range(count)]
+def free_ports(count: int) -> list[int]:
+    """Return ports of the loopback address that another process can open soon. Raises OSError."""
+    free: list[int] = []
+    for port in random.SystemRandom().sample(_PORTS, len(_PORTS)):
+        with contextlib.suppress(OSError), socket.create_server((LOOPBACK, port)):
+            free.append(port)
+        if len(free) == count:
+            return free
+    raise OSError(f"{LOOPBACK} has fewer than {count} free ports from {_PORTS[0]} to {_PORTS[-1]}.")

@@ -6,6 +6,7 @@ import dataclasses
 import json
 import re
 import shlex
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -19,7 +20,7 @@ from rich.console import Console
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_settings, as_yaml, load
 from orchestrator.demos import janitor, open_demo
-from orchestrator.demos.machines import Lab, Machine
+from orchestrator.demos.machines import Lab, Machine, free_ports
 from orchestrator.demos.open_comparison import Traffic, comparison, exact_traffic
 from orchestrator.demos.open_config import CONFIG, exact_control, load_open_demo
 from orchestrator.demos.page_server import served
@@ -203,3 +204,9 @@ def test_a_run_that_finishes_just_as_the_time_is_up_is_no_failure(tmp_path, monk
     monkeypatch.setattr(demo, "_start_lab", lambda: job)
     demo.run(0.0)
     demo._show_result.assert_called_once()
+
+
+def test_the_labs_ports_are_none_that_the_system_gives_to_other_programs():
+    ports = free_ports(5)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        assert len(set(ports)) == 5 and max(ports) < other.getsockname()[1]
