@@ -146,9 +146,10 @@ class Gathering:
         if self.labs is not None and self.labs.cuts and charters:
             return self._start_with_a_cut(self.labs, present, charters)
         model = LayerShares.of(config.model, config.layout)
+        if charters:  # who admits newcomers decides whether a seat counts as held
+            config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
         held = Holdings(held_before(config))
         if charters:
-            config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
             present = {peer: one for peer, one in present.items() if not charters[-1].has_removed(peer, one.offer.name)}
             for seat in (*charters[-1].seats, *charters[-1].removed):  # the log counts a seat that was never taken, too
                 is_taken = seat.layers <= held.of(seat.key)
