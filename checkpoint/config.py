@@ -84,9 +84,6 @@ class CheckpointConfig:
     """The machines that the club's charter admits: a code, a first layer, and one past the last. The host sets it."""
     club: str = ""
     """The hash of the club's first charter, which approvals name. The host sets it."""
-    earlier_owners: list[str] = field(default_factory=list, hash=False)
-    """The hosts of earlier cuts of this training: a fingerprint, `:`, and the next host's first timeline. A club's log
-    sets it."""
     resumed_changes: str = ""
     """What `tessera set` has changed before the resumed checkpoint, as JSON. The launcher sets it."""
     resumed_losses: list[float] = field(default_factory=list, hash=False)
@@ -98,6 +95,9 @@ class CheckpointConfig:
     one. The launcher sets it."""
     spared: list[str] = field(default_factory=list, hash=False)
     """The folders of earlier checkpoints that `keep_last` does not cover, such as a former best one. The launcher
+    sets it."""
+    earlier_owners: list[str] = field(default_factory=list, hash=False)
+    """The hosts of earlier cuts of this training: a fingerprint, `:`, and the next host's first timeline. A club's log
     sets it."""
 
     def may_delete(self, manifest: Manifest, run: str) -> bool:
