@@ -18,7 +18,7 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import DECLARED, DEFAULT_ID, FILE, Training, is_stray
 from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.hosting.remembered import RememberedHost
-from orchestrator.hosting.succession import NEXT_OWNER, inherited_club, inherited_settings
+from orchestrator.hosting.succession import NEXT_OWNER, inherited_club, inherited_settings, recorded_cut
 from orchestrator.run.participants.run_settings import is_decided
 
 _ANOTHER = f"To found another club, add run_id={DEFAULT_ID} or any other name."
@@ -160,6 +160,7 @@ def host_config(
     run_id = _run_id(sources) or str(DEFAULTS["run_id"])
     club = inherited_club(run_id, name, takes_over=takes_over)
     recipe, fixed = ({}, {}) if club is None else inherited_settings(club)
+    fixed |= {} if club is None else recorded_cut(club)
     given = given_keys(path, arguments, [*earlier, *layers])
     if "train.steps" in given:
         recipe.pop("train.epochs", None)

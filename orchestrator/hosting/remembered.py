@@ -19,6 +19,7 @@ from orchestrator.config.given import from_argument, from_mapping
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.yaml_text import read_config_file, read_yaml_text
 from orchestrator.hosting.backup import COMMAND, HOST_CONFIG, HOST_FILES
+from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import FILE, is_stray
 from orchestrator.hosting.folder.lab_seats import free_seat
 from orchestrator.joining.last_join import last_join
@@ -114,7 +115,7 @@ def remembered_join(run_id: str, settings: Sequence[str]) -> tuple[str, list[str
         raise ConfigError(f"This machine is in several clubs. Choose one: `{'` or `'.join(choices)}`.")
     words = next(iter(guests.values()), None) or last_join(run_id)
     if not words and any(command[:1] == ["host"] for command in commands.values()):
-        raise ConfigError("This machine is the club's host, and `tessera host` starts it.")
+        raise ConfigError("This machine is the club's host, or has been. `tessera host` starts it.")
     if not words:
         raise ConfigError(
             "This machine has not joined a club yet, nor another run. Paste the whole command that you were sent, or "
@@ -127,6 +128,19 @@ def remembered_guest(folder: Path, settings: Sequence[str]) -> tuple[str, list[s
     """Return the same for one member's folder. The ticket is empty if no `tessera join` has been stored there."""
     words = _arguments(folder)
     return _with_settings(words, settings) if words[:1] == ["join"] and words[1:] else ("", list(settings))
+
+
+def hosting_labs_folder(run_id: str) -> Path | None:
+    """Return the folder of a lab that has no ticket, since it hosts its club or once did. Raises ValueError, OSError.
+
+    A lab that was away may not know yet which of the two it is.
+    """
+    folders = joined_folders(run_id)
+    if last_join(run_id) or any(remembered_guest(folder, [])[0] for folder in folders):
+        return None
+    clubs = (ClubFolder.at(folder) for folder in folders if (folder / FILE).exists())
+    found = [club.folder for club in clubs if club is not None and club.notice.labs is not None]
+    return found[0] if len(found) == 1 else None
 
 
 def _with_settings(words: Sequence[str], settings: Sequence[str]) -> tuple[str, list[str]]:

@@ -9,20 +9,18 @@ from dataclasses import fields
 from rich.console import Console
 
 from actors.serving.config import SHARED_SERVE_SETTINGS, ServeConfig
-from actors.transport.security.identity import chain_as_der
-from actors.transport.security.vouchers import Voucher
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
 from orchestrator.hosting.folder.host_record import FILE, Training
 from orchestrator.hosting.folder.stored_state import approve_last_hosted, standing_of
 from orchestrator.hosting.formats.notice import is_signed_by
-from orchestrator.hosting.guest import HOSTED, GuestCommand
+from orchestrator.hosting.guest import GuestCommand
 from orchestrator.hosting.host import HostCommand, HostOptions, replace_command
 from orchestrator.hosting.job_end import begin_guests_job, fetch_held_mail
 from orchestrator.hosting.log.head import stored_head
 from orchestrator.hosting.remembered import OF_A_LAB
-from orchestrator.hosting.succession import is_succeeded
+from orchestrator.hosting.succession import is_succeeded, own_ticket
 from orchestrator.hosting.switcher import with_switches
 from orchestrator.hosting.switching.cuts import approved_plan
 from orchestrator.hosting.switching.stopping import note_first_start
@@ -33,7 +31,6 @@ from orchestrator.joining.runner import take_part as take_part
 from orchestrator.joining.runner import take_part_in_locked as take_part_in_locked
 from orchestrator.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.tickets import Ticket
 
@@ -197,11 +194,7 @@ def _as_guest(
 ) -> int:
     """Take part with the key and the certificate that this machine has. It needs no ticket."""
     club = club_named(f"{training.run_id}/{training.name}")
-    charter = club.state().charter
-    addresses = tuple((charter.host, address) for address in charter.contacts)
-    authority = chain_as_der(training.identity().ca_path.read_bytes())
-    ticket = Ticket(training.run_id, training.name, HOSTED, RunData("", 0, ""), addresses, authority, Voucher(b"", b""))
     kept = (*OF_A_MACHINE, *OF_A_LAB) if club.notice.labs else OF_A_MACHINE
     own = ((key, value) for key, value in flat(as_settings(config)) if key in given and key.startswith(kept))
     settings = [f"{key}={json.dumps(value)}" for key, value in own]
-    return join(ticket, settings, console, system, continues=options.continues)
+    return join(own_ticket(training), settings, console, system, continues=options.continues)

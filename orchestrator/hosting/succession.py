@@ -11,7 +11,8 @@ from typing import Any
 
 from actors.messaging.gossip_driver import read_saved
 from actors.participant.storage.state_dir import NOTICE
-from actors.transport.security.identity import Owner
+from actors.transport.security.identity import Owner, chain_as_der
+from actors.transport.security.vouchers import Voucher
 from checkpoint.sealing import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
@@ -25,13 +26,16 @@ from orchestrator.hosting.folder.host_record import FILE, REVOKED, TICKETS, Trai
 from orchestrator.hosting.folder.settings import asked_settings, is_in_recipe
 from orchestrator.hosting.folder.start import end_command
 from orchestrator.hosting.formats.charters import install_succession
+from orchestrator.hosting.guest import HOSTED
 from orchestrator.hosting.log.club_log import upgrade_sentence
 from orchestrator.hosting.network.port import bound_host, with_port
 from orchestrator.hosting.people.governance import Governance, new_host_warning
 from orchestrator.hosting.system import SYSTEM, System
 from orchestrator.joining.clock import logging_failures
 from orchestrator.run.local.join_lock import running_join
+from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.run_settings import SOURCE
+from orchestrator.run.participants.tickets import Ticket
 
 NEXT_OWNER = "next.owner"
 """The folder with the authority that a member has proposed. It becomes `owner` once that member is the host."""
@@ -58,6 +62,14 @@ def is_succeeded(training: Training) -> bool:
     return club.state().charter.authority != training.owner().ca_pem.decode()
 
 
+def own_ticket(training: Training) -> Ticket:
+    """Return what a host's machine has in place of a ticket when it takes part as a guest. Raises OSError."""
+    charter = club_named(f"{training.run_id}/{training.name}").state().charter
+    addresses = tuple((charter.host, address) for address in charter.contacts)
+    authority = chain_as_der(training.identity().ca_path.read_bytes())
+    return Ticket(training.run_id, training.name, HOSTED, RunData("", 0, ""), addresses, authority, Voucher(b"", b""))
+
+
 def inherited_club(run_id: str, name: str = "", *, takes_over: bool = False) -> ClubFolder | None:
     """Return the club that this machine takes over or has taken over, if any. Raises ValueError."""
     clubs = [one for one in ClubFolder.all(run_id) if name in ("", one.folder.name) and one.notice.charters]
@@ -81,14 +93,17 @@ def inherited_settings(club: ClubFolder) -> tuple[dict[str, Any], dict[str, Any]
     fixed = {key: value for key, value in settings.items() if key.startswith(OF_THE_CLUB)}
     if layers := settings.get("layout.layers_per_stage"):  # a notice leaves out defaults, but a host has others
         fixed["layout.stages"] = len(layers)
-    if club.notice.labs is not None and (record := Training.find(club.name)) is not None:
-        # A repeated command must ask for the same training, whichever cut it has by now.
-        fixed |= {key: record.asked[key] for key in _OF_A_CUT if key in record.asked}
     fixed |= {key: settings.get(key, "") for key in SOURCE} | _own_model(club)
     recipe = {key: value for key, value in club.notice.recipe.items() if is_in_recipe(key, value)}
     url = settings.get("checkpoint.url") or settings.get("checkpoint.resume")
     fixed |= {"checkpoint.url": url} if url and not settings.get("checkpoint.keepers") else {}
     return {key: value for key, value in recipe.items() if not key.startswith(OF_THE_CLUB)}, fixed
+
+
+def recorded_cut(club: ClubFolder) -> dict[str, Any]:
+    """Return the cut in a successor's record. A repeated command asks for it, whichever cut the labs have by now."""
+    record = None if club.notice.labs is None else Training.find(club.name)
+    return {} if record is None else {key: record.asked[key] for key in _OF_A_CUT if key in record.asked}
 
 
 def with_inherited(training: Training, asked: Mapping[str, Any]) -> Training:
@@ -231,6 +246,7 @@ def _await_consent(
         if settled is not None and settled.entry > since:
             raise ConfigError(f"{club.folder.name} does not become the host. {settled.problem}".strip())
         if state.has_cuts:
+            Governance(club).withdraw(intention)  # the trustees could not agree to it any more
             raise ConfigError("The trustees have approved several cuts, which a host signs. Repeat this command.")
         if state.entry > since + mailbox.LIFETIME:
             raise ConfigError("The request has waited too long. Repeat this command.")

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from orchestrator.cli.joining.host import host_command
 from orchestrator.config.run_config import ConfigError
 from orchestrator.export.places import find_checkpoint
+from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.founding.joining import approve_founding
+from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import RememberedHost
+from orchestrator.simulation.life.labs.founding import RELAY, host_options
 from orchestrator.simulation.life.labs.jobs import JobState
 from orchestrator.simulation.life.labs.login_node import on_login_node
 from orchestrator.simulation.life.labs.story import Lab
@@ -54,6 +59,9 @@ def test_a_former_host_approves_a_run_with_another_copy_of_the_corpus(tmp_path):
         def approve():
             source = RememberedHost.find(CLUB).settings["data.source"]
             copy = str(tmp_path / Path(source).name)
+            with pytest.raises(ConfigError, match="nothing is approved"):
+                approve_founding(Path(CLUB), "", world.console(north), [f"data.source={copy}"], world.system)
+            assert RememberedHost.find(CLUB).settings["data.source"] == source
             Path(copy).symlink_to(source)
             assert approve_founding(Path(CLUB), "", world.console(north), [f"data.source={copy}"], world.system)
             assert RememberedHost.find(CLUB).settings["data.source"] == copy
@@ -87,6 +95,7 @@ def test_a_successor_trains_further(has_switched):
         end = player.step
         player.world.has_reference = False
         player.jobs["east"].hosts = True
+        player.jobs["north"].hosts = not has_switched  # a former host may submit either command
         for job in player.jobs.values():
             job.submit_again(0.0, continues=True, settings=["train.steps=25"] * (job.name == "east"))
         player.play_until(lambda: player.step >= end + 3)
@@ -98,3 +107,70 @@ def test_a_successor_trains_further(has_switched):
         player.play_until(lambda: player.step > step + 2)
         assert "east" in trained_by(player)[-1]
     assert player.step == end + 25 and set(player.commits.values()) == {1}
+
+
+def test_the_role_passes_on_and_comes_back_to_the_founder():
+    with playing(Story(35, steps=25)) as player:
+        player.play_until(lambda: player.step >= 5)
+        for labs in ([EAST, NORTH, SOUTH, WEST], [SOUTH, EAST, NORTH, WEST], [NORTH, SOUTH, EAST, WEST]):
+            runs = len(trained_by(player))
+            Cutting(player, labs).take_over([labs[1]])
+            player.play_until(lambda: len(trained_by(player)) > runs)  # noqa: B023
+        assert {machine.state.charter.host for machine in player.world.machines.values()} == {"north"}
+        player.strike(Strike("north", 0))
+    assert ALL - {"north"} in trained_by(player)
+    assert set(player.commits.values()) == {1}
+
+
+def test_a_successor_who_continues_too_early_takes_part_and_is_told_so():
+    with playing(Story(36, steps=30)) as player:
+        player.play_until(lambda: player.step >= 5)
+        Cutting(player, [EAST, NORTH, SOUTH, WEST]).take_over([NORTH])
+        player.leave("east")
+        player.jobs["east"].hosts = True
+        player.jobs["east"].submit_again(0.0, continues=True, settings=["train.steps=25"])
+    assert "the training has not ended, so this job takes part in it" in player.world.trace.text()
+    assert player.step == 30 and trained_by(player)[-1] == ALL
+
+
+def test_a_take_over_that_waits_while_the_club_gets_cuts_is_repeated():
+    with playing(Story(37, steps=40, has_cuts=False)) as player:
+        world, east = player.world, player.world.machines["east"]
+        player.play_until(lambda: player.step >= 8)
+        cutting = Cutting(player, FOUR)
+        request = cutting.ask()
+        job, east.job = east.job, None
+        options = host_options(take_over=True, relay=RELAY)
+        waiting = world.start(east, partial(host_command, options, "", world.console(east), world.system))
+        world.kernel.run(world.now)
+        east.job = job
+        assert not waiting.has_ended, waiting.error
+        for lab in (SOUTH, WEST):
+            cutting.consent(lab, request)
+        while not waiting.has_ended:
+            world.kernel.run(world.now + 1.0)
+            assert world.now < 2000
+        east.programs.remove(waiting)
+        assert "Repeat this command" in str(waiting.error)
+        rules = on_login_node(world, east, lambda: Governance(club_named(CLUB)))
+        assert all(map(rules.is_being_withdrawn, rules.own_requests()))
+        Cutting(player, [EAST, NORTH, SOUTH, WEST]).take_over([NORTH])
+        player.play_until(lambda: len(trained_by(player)) == 2)
+        player.leave("north")
+    assert trained_by(player)[-1] == ALL - {"north"}
+
+
+def test_a_founder_may_name_the_share_that_the_trustees_have_raised():
+    raised = "layout.max_model_share=0.85"
+    with playing(Story(38, steps=20)) as player:
+        player.play_until(lambda: player.step >= 7)
+        cutting = Cutting(player, FOUR)
+        request = cutting.ask(raised)
+        for lab in (EAST, SOUTH):
+            cutting.consent(lab, request)
+        player.play_until(player.is_over)
+        player.world.has_reference = False
+        for job in player.jobs.values():
+            job.submit_again(0.0, continues=True, settings=["train.steps=4", raised])
+        player.play_until(lambda: player.step > 20)
+    assert player.step == 24

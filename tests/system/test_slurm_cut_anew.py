@@ -103,6 +103,9 @@ def test_four_labs_become_three_and_then_five_with_one_loss_curve_and_one_ledger
     train_on(four)
     take_over(east, [south, hill])
     leave_out_former_host(north, east, [south, hill, lake])
+    north.submit("join", OPTIONS)  # it has no ticket, and has yet to hear of the new host
+    wait_for_state(north.slurm, north.job, "COMPLETED")
+    assert "have removed this member" in north.log
     train_on(four)
     end_by_consent_of_three(hill, [lake, east])
     for lab in four:

@@ -76,8 +76,13 @@ def _join(options: argparse.Namespace, console: Console) -> int:
     if re.match("https?://", text, re.IGNORECASE) and not is_ticket(text):
         raise ConfigError("This is the address of a page. Open it, and paste the `tessera join` command that it shows.")
     if not text or joined_folders(text):
-        from orchestrator.hosting.remembered import remembered_join
+        from orchestrator.hosting.remembered import hosting_labs_folder, remembered_join
 
+        if how is How.HERE and (folder := hosting_labs_folder(text)) is not None:
+            from orchestrator.cli.joining.host import join_without_ticket
+
+            continues = getattr(options, "continues", False)
+            return join_without_ticket(folder, settings, options.command_line, console, continues=continues)
         text, settings = remembered_join(text, settings)
     if is_public_line(text):
         from orchestrator.cli.joining.contributor import contribute

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import json
 import sys
+from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 
 from rich.console import Console
 
@@ -74,3 +77,19 @@ def host_command(
     if checks:
         return runner.check_host(prepared(config), training, asked, given, console, system)
     return runner.host(prepared(config), training, asked, given, console, system)
+
+
+def join_without_ticket(
+    folder: Path,
+    settings: Sequence[str],
+    command_line: str,
+    console: Console,
+    system: CommandSystem | None = None,
+    *,
+    continues: bool = False,
+) -> int:
+    """Do `tessera join` in a folder from `hosting_labs_folder`, whose settings `tessera host` has stored."""
+    options = argparse.Namespace(config=None, name=folder.name, verbose=False, dry_run=False, service=False)
+    options.set = [f"run_id={json.dumps(folder.parent.name)}", *settings]
+    options.continues = continues
+    return host_command(options, command_line, console, system)

@@ -7,6 +7,7 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from rich.console import Console
 
@@ -18,7 +19,7 @@ from orchestrator.config.loading import plain_values
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.backup import remember_command, remember_settings
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.host_record import FILE
+from orchestrator.hosting.folder.host_record import FILE, Training
 from orchestrator.hosting.folder.lab_seats import degrees_text
 from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.folder.stored_state import (
@@ -43,7 +44,8 @@ from orchestrator.hosting.founding.majorities import second_identity
 from orchestrator.hosting.founding.newcomers import Invitation
 from orchestrator.hosting.log.head import current_notice
 from orchestrator.hosting.people.governance import Question, ask
-from orchestrator.hosting.remembered import RememberedHost, remembered_guest
+from orchestrator.hosting.remembered import OF_A_LAB, RememberedHost, remembered_guest
+from orchestrator.hosting.succession import is_succeeded, own_ticket
 from orchestrator.hosting.switching.cut_text import cut_lines
 from orchestrator.hosting.switching.cuts import has_cuts
 from orchestrator.hosting.system import SYSTEM, System
@@ -220,9 +222,16 @@ def _remember(folders: Sequence[Path], settings: Sequence[str]) -> None:
         ticket, own = remembered_guest(folder, settings)
         if ticket:
             remember_command(folder, ["join", ticket, *own])
-        elif (hosted := RememberedHost.find(folder.parent.name, folder.name)) is not None:  # a former host
-            given = {key: value for word in settings for key, value in from_argument(word).items()}
-            remember_settings(folder, hosted.layers(None, given)[0] | plain_values(given, list(given)))
+        if hosted := _hosts_settings(folder, settings):
+            remember_settings(folder, hosted)
+
+
+def _hosts_settings(folder: Path, settings: Sequence[str]) -> dict[str, Any]:
+    """Return those of the `host` jobs of a lab that has once hosted its club, with these further ones; else none."""
+    if (hosted := RememberedHost.find(folder.parent.name, folder.name)) is None:
+        return {}
+    given = {key: value for word in settings for key, value in from_argument(word).items()}
+    return hosted.layers(None, given)[0] | plain_values(given, list(given))
 
 
 def check_lab_corpus(
@@ -232,6 +241,10 @@ def check_lab_corpus(
     ticket, own = remembered_guest(folder, settings)
     if ticket:
         check_copy(notice, Ticket.decode(ticket, is_renewed), own, say, system)
+    elif (training := Training.find(f"{folder.parent.name}/{folder.name}")) is not None and is_succeeded(training):
+        hosted = _hosts_settings(folder, settings)
+        own = [f"{key}={json.dumps(value)}" for key, value in hosted.items() if key.startswith(OF_A_LAB)]
+        check_copy(notice, own_ticket(training), own, say, system)
 
 
 def _offered_run(path: Path) -> tuple[Notice, bytes, list[Path]]:

@@ -10,7 +10,7 @@ from functools import partial
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.founding.declarations import own_declaration
 from orchestrator.hosting.founding.joining import approve_founding
-from orchestrator.hosting.log.changes import CutAnew, Intention
+from orchestrator.hosting.log.changes import CutAnew, Intention, SignCuts
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.short_visits import exchange_mail, send_mail
 from orchestrator.simulation.life.labs.founding import Founding
@@ -42,7 +42,7 @@ class Cutting(Founding):
         for lab in senders:  # a successor has none
             shutil.copy(own_declaration(self._machine(lab).folder), self._mail)
         command(cut_anew=[f"{lab.name}.declaration" for lab in senders])
-        (request,) = self._run(self._host, _own_requests)
+        (request,) = self._run(self._host, partial(_own_requests, CutAnew))
         for lab in self._new:
             console = self._world.console(self._machine(lab))
             assert self._run(lab, partial(approve_founding, self._file, request.code, console))
@@ -54,7 +54,7 @@ class Cutting(Founding):
         """Let the first lab become the host, with the consent of these others."""
         self._mail.mkdir(exist_ok=True)
         self._as_host(take_over=True)
-        (request,) = self._run(self._host, lambda: Governance(club_named(CLUB)).own_requests())
+        (request,) = self._run(self._host, partial(_own_requests, SignCuts))
         for lab in trustees:
             self.consent(lab, request)
         successor = self._machine(self._host)
@@ -76,7 +76,7 @@ class Cutting(Founding):
         self._player.play_until(partial(self._run, lab, approve))
 
 
-def _own_requests() -> list[Intention]:
+def _own_requests(kind: type) -> list[Intention]:
     rules = Governance(club_named(CLUB))
     own = (request for request in rules.own_requests() if not rules.is_being_withdrawn(request))
-    return [request for request in own if isinstance(request.changes[0], CutAnew)]
+    return [request for request in own if isinstance(request.changes[0], kind)]

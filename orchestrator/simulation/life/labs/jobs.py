@@ -12,11 +12,11 @@ from actors.interface.config import MeshConfig
 from actors.interface.spec import STATES
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import state_folder
-from orchestrator.cli.joining.host import host_command
+from orchestrator.cli.joining.host import host_command, join_without_ticket
 from orchestrator.hosting import runner
 from orchestrator.hosting.backup import restore_backup
 from orchestrator.hosting.folder.lab_seats import idle_before_run
-from orchestrator.hosting.remembered import remembered_join
+from orchestrator.hosting.remembered import hosting_labs_folder, remembered_join
 from orchestrator.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
 from orchestrator.run.participants.tickets import Ticket
@@ -170,6 +170,8 @@ class Job:
         if self.hosts and machine is self.machines[0]:
             further = [f"train.steps={FURTHER_STEPS}", *self._settings] if self._continues else []
             code = host_command(host_options(continues=self._continues, set=further), "", console, world.system)
+        elif (folder := hosting_labs_folder(f"{CLUB}/{machine.name}")) is not None:
+            code = join_without_ticket(folder, [], "", console, world.system, continues=self._continues)
         else:
             ticket, settings = remembered_join(f"{CLUB}/{machine.name}", [])
             code = runner.join(
