@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from orchestrator.hosting.log.head import stored_head
 from tests.system.slurm_jobs import users_environment, wait_for_state
 from tests.system.slurm_labs import connected_labs, from_guide, in_background
 from tests.system.test_slurm_labs import train_on
@@ -74,7 +75,13 @@ def leave_out_former_host(leaving, successor, others):
     command = from_guide("tessera host --cut-anew hill.declaration", declarations)
     agree(others[:2], successor.run(*command, "layout.max_model_share=0.9"))
     for lab in (successor, *others):
-        lab.wait_for_line(f"The trustees have agreed. {leaving.name} is no longer a trustee")
+        wait_for_removal(lab, leaving)
+
+
+def wait_for_removal(lab, removed):
+    """Read the club's log. A job that is restarting for the new host's switch prints no news of that time."""
+    folder = lab.home / ".local" / "state" / "tessera" / "joined" / "labs" / lab.name
+    lab.wait(lambda: stored_head(folder).state.charter.has_removed("", removed.name), f"the removal of {removed.name}")
 
 
 def test_four_labs_become_three_and_then_five_with_one_loss_curve_and_one_ledger(world):
