@@ -8,7 +8,7 @@ from importlib import metadata
 
 from actors.transport.wire.levels import NEWEST_LEVEL
 
-VERSION = "0.12.0"
+VERSION = "0.13.0"
 """Tessera's own version. pyproject.toml reads it from here."""
 PACKAGES = ("torch", "ray", "deepspeed", "numpy", "wandb", "rich", "omegaconf", "pydantic", "msgpack", "cryptography")
 

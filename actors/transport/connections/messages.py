@@ -18,7 +18,7 @@ FIRST_WITH_STREAMS = 16
 """A link has parallel streams only if both its hellos name at least this version."""
 FIRST_WITH_RELAYED_STREAMS = 17
 """The same for a link through a `tessera relay` or through two routers, and for the message `Tunnelled`."""
-SOFTWARE = "0.12.0"
+SOFTWARE = "0.13.0"
 """Version of the package. It appears in refusals and is not compared."""
 
 LINK_MESSAGES = MessageRegistry()

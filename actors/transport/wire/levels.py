@@ -5,9 +5,9 @@ from __future__ import annotations
 FIRST_LEVEL = 10
 """The level of every decision and file that names none. It never changes."""
 NEWEST_LEVEL = 17
-"""It is not released yet, so changes that members must agree on join it.
+"""It is the last level: no further one is added.
 
-Versions 0.5.0 and 0.6.0 have level 11. Each later one has the next, up to 0.11.0 with level 16.
+Versions 0.5.0 and 0.6.0 have level 11. Each later one has the next, up to 0.12.0 with level 17.
 """
 LAST_TO_SPEAK_FIRST = 17
 """Releases up to this level speak all earlier ones: runs that 0.5.0 and 0.6.0 have stored may still be at the first."""
