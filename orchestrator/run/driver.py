@@ -5,7 +5,6 @@ The participants train by themselves. The driver only observes, and ends what it
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import dataclasses
 import functools
@@ -38,7 +37,6 @@ from checkpoint.catalog import is_far_above
 from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
-from orchestrator.installation.import_path import ROOT
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.output.standard_streams import others_write_to, write_in_background
 from orchestrator.run.attach import LivingSite, find_living_site
@@ -47,12 +45,17 @@ from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss, resumed_open_run
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
-from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray, is_cluster_gone
+from orchestrator.run.cluster.connection import (
+    ClusterUnreachableError,
+    connect_driver,
+    connect_with_project,
+    disconnect,
+    is_cluster_gone,
+)
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.ending.errors import AlreadyFinishedError, RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import (
     INTERRUPTED,
-    handlers_kept,
     ignored_interrupts,
     install_sigterm_handler,
     sigterm_raises,
@@ -63,7 +66,7 @@ from orchestrator.run.features.choice import features_of
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.features.site_kinds import kind_of_site
 from orchestrator.run.local.active_runs import ActiveRun
-from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, wait_while_kept, worker_environment
+from orchestrator.run.local.local_cluster import LocalCluster, wait_while_kept
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
@@ -101,7 +104,6 @@ from orchestrator.run.slurm.cluster import SlurmCluster
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.report.history import carry_history
 from orchestrator.trustee.sealed_run import readers
-from sharding.parts import REGISTERED
 
 MAX_LAUNCHES = 3
 """If a participant's process dies in so many launches, that is no accident, and the run fails."""
@@ -123,7 +125,7 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     Raises ValueError for a config that cannot be used, or if the run is already under way.
     """
     note = orphaned_run(config)
-    living = None if note is None else find_living_site(note, config, _connect_at)
+    living = None if note is None else find_living_site(note, config, connect_with_project)
     if living is not None:
         return _attach(config, living, command_line, console, watch)
     try:
@@ -301,7 +303,7 @@ class Driver:
         if self._living is None:
             self.telemetry.phase(self._kind.first_phase)
             self._cluster = None if terminal is None else _start_cluster(config, terminal)
-            _connect(config, self._cluster)
+            connect_driver(config, self._cluster)
             install_sigterm_handler()
             check_unused(config)
         self._open_report(start, resumes)
@@ -317,7 +319,7 @@ class Driver:
             self._end_site(outcome, failure)
         else:  # the living site goes on as before, and writes the report
             self.telemetry.withdraw()
-        _disconnect()
+        disconnect()
         if self._cluster is None:
             return
         if outcome == "failed":
@@ -639,35 +641,6 @@ def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
     except RuntimeError as error:
         what = "the job's Ray cluster" if is_job else "a local Ray cluster"
         raise RunFailedError(f"Cannot start {what}: {error}") from None
-
-
-def _connect(config: RunConfig, cluster: LocalCluster | None) -> None:
-    """Connect to the local cluster, or else to the one of the config. Raises ClusterUnreachableError."""
-    if cluster or config.ray.address:
-        source = "ray.address"
-        address = cluster.address if cluster else config.ray.address
-    else:
-        source = "RAY_ADDRESS"
-        address = os.environ.get("RAY_ADDRESS") or "auto"
-    _connect_at(address, source, is_own=cluster is not None)
-
-
-def _connect_at(address: str, source: str, *, is_own: bool = False) -> None:
-    """Connect so that Ray's workers find this project. `source` says where the address comes from, for messages."""
-    os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # accept a Ray job with a PYTHONPATH; the one below includes it
-    is_prepared = is_own or (has_this_project(address) and REGISTERED not in os.environ)
-    runtime_env = None if is_prepared else {"env_vars": worker_environment()}
-    with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working directory first
-        connect_to_ray(address, source, runtime_env=runtime_env)
-
-
-def _disconnect() -> None:
-    """Leave the Ray cluster. If its head has ended, that would take a minute which a scheduler does not grant."""
-    if is_cluster_gone():
-        atexit.unregister(ray.shutdown)
-        return
-    with handlers_kept():
-        ray.shutdown()
 
 
 def _write_note(config: RunConfig, cluster: LocalCluster | None, settings: dict[str, str]) -> Path:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import socket
@@ -14,8 +15,17 @@ import ray
 
 from actors.interface.spec import NAMESPACE
 from actors.transport.connections.address import join_address, split_address
-from orchestrator.config.run_config import ConfigError
-from orchestrator.run.local.local_cluster import is_local_cluster, use_loopback
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.installation.import_path import ROOT
+from orchestrator.run.ending.interrupts import handlers_kept
+from orchestrator.run.local.local_cluster import (
+    LocalCluster,
+    has_this_project,
+    is_local_cluster,
+    use_loopback,
+    worker_environment,
+)
+from sharding.parts import REGISTERED
 
 ANSWER_S = 10.0
 """Time that a cluster has to answer. Ray itself would try for minutes and log each attempt. With less time, a busy
@@ -26,6 +36,35 @@ CLUSTER_ID_METHOD = "/ray.rpc.NodeInfoGcsService/GetClusterId"
 
 class ClusterUnreachableError(ConfigError):
     """There is no Ray cluster at an address, or it refuses this process. Nothing of a run has been started."""
+
+
+def connect_driver(config: RunConfig, cluster: LocalCluster | None) -> None:
+    """Connect to the local cluster, or else to the one of the config. Raises ClusterUnreachableError."""
+    if cluster or config.ray.address:
+        source = "ray.address"
+        address = cluster.address if cluster else config.ray.address
+    else:
+        source = "RAY_ADDRESS"
+        address = os.environ.get("RAY_ADDRESS") or "auto"
+    connect_with_project(address, source, is_own=cluster is not None)
+
+
+def connect_with_project(address: str, source: str, *, is_own: bool = False) -> None:
+    """Connect so that Ray's workers find this project. `source` says where the address comes from, for messages."""
+    os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # accept a Ray job with a PYTHONPATH; the one below includes it
+    is_prepared = is_own or (has_this_project(address) and REGISTERED not in os.environ)
+    runtime_env = None if is_prepared else {"env_vars": worker_environment()}
+    with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working directory first
+        connect_to_ray(address, source, runtime_env=runtime_env)
+
+
+def disconnect() -> None:
+    """Leave the Ray cluster. If its head has ended, that would take a minute which a scheduler does not grant."""
+    if is_cluster_gone():
+        atexit.unregister(ray.shutdown)
+        return
+    with handlers_kept():
+        ray.shutdown()
 
 
 def connect_to_ray(address: str, source: str, **options: Any) -> None:

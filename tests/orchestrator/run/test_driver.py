@@ -96,7 +96,7 @@ class Scene:
             get_runtime_context=lambda: types.SimpleNamespace(gcs_address="127.0.0.1:1"),
         ))  # fmt: skip
         monkeypatch.setattr(site_ending, "ray", driver.ray)
-        monkeypatch.setattr(driver, "connect_to_ray", lambda *_, **__: None)
+        monkeypatch.setattr(driver, "connect_driver", lambda *_, **__: None)
         monkeypatch.setattr(driver, "share_cluster", lambda config, *_, **__: config)
         monkeypatch.setattr(driver, "launch", self._launch)
         monkeypatch.setattr(driver, "check_unused", lambda config: None)
@@ -259,7 +259,7 @@ def test_a_run_that_never_reached_ray_leaves_everything_as_it_was(
     key.parent.mkdir(parents=True)
     key.write_text("key")
     before = [path for path in scene.folder.rglob("*") if path.is_file()]
-    monkeypatch.setattr(driver, "connect_to_ray", raises(ClusterUnreachableError("no Ray here")))
+    monkeypatch.setattr(driver, "connect_driver", raises(ClusterUnreachableError("no Ray here")))
     with pytest.raises(ConfigError, match="no Ray here"):
         scene.start()
     assert [path for path in scene.folder.rglob("*") if path.is_file()] == before
@@ -369,7 +369,7 @@ def test_ctrl_c_while_connecting_to_the_local_cluster_ends_the_cluster(
     closed: list[bool] = []
     cluster = types.SimpleNamespace(address="127.0.0.1:1", token="", close=lambda: closed.append(True))
     monkeypatch.setattr(driver, "LocalCluster", lambda *_: cluster)
-    monkeypatch.setattr(driver, "connect_to_ray", raises(KeyboardInterrupt()))
+    monkeypatch.setattr(driver, "connect_driver", raises(KeyboardInterrupt()))
     assert scene.run(local=True)[0] == 130 and closed == [True]
 
 
@@ -502,7 +502,7 @@ def test_a_clubs_machine_shows_its_past_before_ray_and_waits_for_its_participant
     monkeypatch.setattr(site_kinds, "member_key", mock.Mock())
     monkeypatch.setattr(choice, "MissedRecords", mock.Mock())
     monkeypatch.setattr(Telemetry, "show_past", calls.show_past)
-    monkeypatch.setattr(driver, "connect_to_ray", calls.connect)
+    monkeypatch.setattr(driver, "connect_driver", calls.connect)
     scene.results = [lambda: "stopped"]
     code, watched = drive(scene, monkeypatch, "ann", hosted=True)
     assert code == 130 and watched["is_patient"] and watched["rests"]
