@@ -8,9 +8,6 @@
 
 Importing this package imports neither torch nor Ray, and no call does: each one works in a child process.
 Only those of `tessera.testing` work in the calling one.
-
-The promise that names stay does not cover the prototype before 0.1.0, whose distribution was called `tessera`. Of that
-one, only the commands, settings, stored files and documented functions are kept.
 """
 
 from tessera import testing

@@ -162,13 +162,3 @@ def test_sections_reach_the_step_protocol_whole() -> None:
     given = spec()
     setup = step_setup(given)
     assert setup.train is given.train and setup.checkpoint is given.checkpoint
-
-
-def test_an_alias_is_read_from_its_section_and_written_to_it() -> None:
-    given = spec(profile="lan", relay_mbps=5.0)
-    assert (given.mesh.profile, given.mesh.relay_mbps, given.profile) == ("lan", 5.0, "lan")
-    changed = dataclasses.replace(given, profile="wan")
-    assert (changed.profile, changed.relay_mbps, given.profile) == ("wan", 5.0, "lan")
-    assert dataclasses.replace(given, mesh=changed.mesh).profile == "wan"
-    with pytest.raises(TypeError, match="run_id"):
-        ParticipantSpec("r1", run_id="r2")

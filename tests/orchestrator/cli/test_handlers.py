@@ -1,11 +1,8 @@
-"""Each command has a handler of its own, which the functions of earlier releases find too."""
+"""Each command has a handler of its own."""
 
 from __future__ import annotations
 
-import pkgutil
-
 import pytest
-import yaml
 from rich.console import Console
 
 from orchestrator.cli.arguments import argument_parser, handler_of, parse_arguments
@@ -15,16 +12,6 @@ from orchestrator.cli.overview import subcommands
 def test_no_two_commands_share_a_handler() -> None:
     handlers = [command.get_default("handler") for command in subcommands(argument_parser()).values()]
     assert len(set(handlers)) == len(handlers) > 30
-
-
-@pytest.mark.parametrize("name", ["config_commands:run_config_command", "joining.command:run_joining_command"])
-def test_a_former_switch_runs_the_command_that_its_options_name(name: str, capsys) -> None:
-    options = parse_arguments(["train", "--dry-run", "train.steps=7"])
-    del options.handler
-    with pytest.warns(FutureWarning, match="is now orchestrator.cli.main.run_command"):
-        run = pkgutil.resolve_name(f"orchestrator.cli.{name}")
-    assert run(options, "tessera train", Console()) == 0
-    assert yaml.safe_load(capsys.readouterr().out)["train"]["steps"] == 7
 
 
 @pytest.mark.parametrize(("command", "resumes"), [("pause", False), ("resume", True)])

@@ -3,8 +3,6 @@
 # The fixtures come from the tests of the door.
 # ruff: noqa: F811
 import contextlib
-import importlib
-import subprocess
 import threading
 from dataclasses import replace
 from datetime import datetime
@@ -33,7 +31,6 @@ from orchestrator.joining.contributor import MAX_FAILURES
 from orchestrator.joining.door_queue import DoorQueue
 from orchestrator.joining.last_join import last_join, remember_join
 from orchestrator.joining.role import RunEnded
-from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.public.client import DoorClient
 from orchestrator.run.public.messages import Answer
 from orchestrator.telemetry.terminal.contributor import Standing
@@ -337,22 +334,6 @@ def test_a_command_that_starts_again_stays_in_its_run_and_needs_no_account_file(
     monkeypatch.setattr(command, "contribute", lambda *arguments: given.append(arguments) or 0)
     assert main(["join", "--account", "deleted.key"]) == 0
     assert given[0][:3] == (line_of(), "", "")
-
-
-def test_the_former_class_still_works_in_child_processes_whose_arguments_have_no_key(config, tmp_path):
-    commands = []
-
-    def start(arguments):
-        commands.append(arguments)
-        return subprocess.Popen(["true"])
-
-    with pytest.warns(FutureWarning, match="former_contributor"):
-        former = importlib.import_module(command.__name__).Contributor
-    with opened(config):
-        assert former(client_of(tmp_path, "Ada"), [], "", waiting_in(joined_folder("lab", "Ada")), start).run() == 0
-    ticket = Ticket.decode(commands[0][-1])
-    assert ticket.voucher.key == b""
-    assert Identity.load_or_create(joined_folder("lab", ticket.name) / ticket.name).has_certificate
 
 
 def test_a_thin_downlink_is_measured_again_and_then_named(config, monkeypatch):

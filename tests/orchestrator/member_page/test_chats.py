@@ -9,13 +9,10 @@ import os
 import shutil
 import urllib.request
 
-import aiohttp
 import pytest
 
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.versions.contributions import Contributions, State
-from orchestrator.member_page import answering
-from orchestrator.member_page.answering import GatewayAccess, Question
 from orchestrator.member_page.chats import MAX_OPEN, Chat, Chats
 from orchestrator.member_page.conversations import Answer, Conversation, Conversations
 from orchestrator.member_page.corrections import Corrections
@@ -221,18 +218,6 @@ def test_the_route_sends_each_piece_once_and_then_the_whole_answer(page):
             assert text == wanted
             page.stages.pause_at = next_pause
         assert json.loads(reply.read().splitlines()[-1])["text"] == "One two three"
-
-
-def test_a_program_of_the_last_release_still_gets_whole_states(page):
-    with pytest.warns(FutureWarning, match="streaming.answer_states"):
-        answer_states = answering.answer_states
-
-    async def states():
-        async with aiohttp.ClientSession() as session:
-            return [one async for one in answer_states(GatewayAccess(session, page.url, "none"), Question(turns=TURNS))]
-
-    last = asyncio.run(states())[-1]
-    assert (last["text"], last["html"], last["done"]) == (page.stages.text, rendered(page.stages.text), True)
 
 
 def test_a_stored_conversation_with_branches_opens(tmp_path):

@@ -120,25 +120,6 @@ def test_a_file_with_a_bad_sector_is_given_up_and_the_others_are_listed(tmp_path
     assert (folder.damaged, set(folder.files)) == ([bad], listed - {bad})
 
 
-@pytest.mark.parametrize("by_name", [False, True])
-@pytest.mark.parametrize("method", ["tidy", "drop_data"])
-def test_the_arguments_of_version_0_5_still_make_room(tmp_path, method, by_name):
-    folder = kept(tmp_path, FIRST, SECOND, THIRD, LATER)
-    policy = [RetentionPolicy(keep_last=1)] if method == "tidy" else []
-    by_position, named = ((), {"newest": THIRD, "live": {FIRST}}) if by_name else ((THIRD, {FIRST}), {})
-    with pytest.warns(FutureWarning, match=f"{method}.* is deprecated"):
-        getattr(folder, method)(*policy, *by_position, **named)
-    assert with_data(folder) == [FIRST, THIRD, LATER]
-
-
-def test_the_tidy_of_version_0_5_deletes_only_abandoned_checkpoints_while_the_newest_is_incomplete(tmp_path):
-    folder = kept(tmp_path, FIRST, SECOND, THIRD)
-    folder.store.delete([SECOND.manifest, THIRD.manifest])
-    with pytest.warns(FutureWarning):
-        folder.tidy(RetentionPolicy(keep_last=1), THIRD, {THIRD})
-    assert with_data(folder) == [FIRST, THIRD]
-
-
 def test_listings_and_room_follow_files_that_come_go_and_change(tmp_path):
     folder = KeptFolder(str(tmp_path), 100)
     seen = [folder.listing]
