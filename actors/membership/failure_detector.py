@@ -1,6 +1,10 @@
 """Failure detection (SWIM, Lifeguard): a member whose probe fails is suspected, then refutes it or is declared dead.
 
 Prober._fail -> suspect -> (confirmations shorten the time) -> _expire -> _declare_dead -> mark_dead
+
+A broken link or an overdue microbatch starts a probe at once. Two rules prevent false deaths. Any gossip from a suspect
+restarts the time of its suspicion, and a member that was itself paused, or that misses answers, lengthens its own
+timeouts.
 """
 
 from __future__ import annotations

@@ -20,4 +20,10 @@ they no longer round values. Its export behaves in the same way.
 A cache grows in blocks of 32 tokens, within `serve.cache_mb`. A request that finds no room waits in its entry's queue,
 in the order of arrival, for up to five minutes. If an answer cannot grow, the youngest answer gives its room up, waits
 in that queue, and later rebuilds its cache from its text.
+
+The entry takes the route on which a token comes round soonest, judged by the measured round trips, each replica's time
+for a batch, and its load. The prompt passes through the stages in pieces of up to 256 tokens.
+
+A token depends on its logits, the seed and its position, so a new route writes the same text. Only batches and devices
+round differently.
 """

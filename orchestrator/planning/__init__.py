@@ -16,4 +16,9 @@ Before a club's cut, each machine measures itself, and offers 85 % of its free m
 fits.
 
 If a trial found only an upper bound for a model's worth, the plan uses that bound, and is too kind.
+
+The plan counts the kernels of the built-in decoder, without compiling, and times them by a known card's data sheet.
+
+A known card has the memory that CUDA reports, such as 23.5 GiB of an RTX 4090 or 43.9 of an L40S. A box also loses
+NCCL's buffers and a margin of 1 %.
 """

@@ -16,7 +16,7 @@ Legend: B batch, T tokens, D hidden size, K channels that are sent.
    of the bits, since their rounding costs most.
 
 With `codec.rotate`, activations are rotated like gradients, and both get the same bits. The levels then no longer clip
-a coefficient that is large in only a few tokens.
+a coefficient that is large in only a few tokens. Equal bits also suit a lab's symmetric link.
 
 With local steps or rounded averages, the sums from which it learns are collected at distances of an eighth of the steps
 so far: at most one round at 32 bits, and 16 rounds at 4.

@@ -1,5 +1,8 @@
 """One shard of a stage: DeepSpeed engine, gradient accumulation, export and import of the state.
 
+DeepSpeed owns parameters, optimizer state and their partitioning. This package accumulates the gradients, because
+DeepSpeed assumes that forward and backward passes alternate, and fails silently in a pipeline.
+
 - Gradients, hashes and states list whole fp32 parameters in the model's order. So replicas with different devices, ZeRO
   stages and compute types average together. In return, rank 0 collects a state for its participant.
 - The loss is computed for a chunk of tokens at a time, so a large vocabulary's logits never exist whole.

@@ -29,4 +29,12 @@ that, the replica is only checked more often. A twin widens the tolerance if sli
 The direction of a weight gradient is not checked. If a cheater knew the projection while it accumulates the gradient,
 it could match it. And a projection that is chosen afterwards could be checked only by computing the cheater's whole
 step or round again.
+
+A replica signs the hashes of each pass's inputs and result, so it cannot deny them later. The witness secretly chooses
+which passes are checked, and by which random projections the results are compared. The replica cannot foresee that.
+
+A validation microbatch that has passed contributors counts when a route with other ones gives nearly the same loss. If
+three routes disagree, or none is left, the lowest loss counts.
+
+After a part is refused, other replicas compute its microbatches again, so a loss spike costs time but no samples.
 """

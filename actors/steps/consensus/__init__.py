@@ -26,4 +26,18 @@ If a removal leaves a committee with fewer than 3f + 1 voters, other members sta
 
 A leader is replaced if it decides nothing for ten times as long as the longest recent slot has taken, or with local
 steps the longest step of a round. Each successor gets twice as much time.
+
+If the run tolerates as many lying voters as it has, these rules hold:
+
+- A claim of a decision or a vote that was not made is refused.
+- Replicas give parameters and gradients only to members that decisions have assigned to their stage.
+- A member whose average is proven wrong is excluded. Voters do not repeat an average's addition, because members of
+  other stages must not see the gradients.
+- If replicas report different parameters and no majority decides, the run tries an earlier snapshot, but only a few
+  times.
+- A leader that signs two proposals with one ballot is removed until the next resume. A copy of an honest leader's disk
+  can cause that, too.
+- Voters refuse a proposal that they see to be wrong, such as an invented ticket or an average that its replicas have
+  not signed.
+- A return to an earlier commit needs more leaders to propose it than may lie.
 """

@@ -2,6 +2,19 @@
 
 A statement counts if it has a proof, if a founder makes it, or if several people make it who are not suspended. Any
 other statement counts only against its sender. Proofs are checked where they arrive, as in `checks/verdict.py`.
+
+This is what the leader does with the word of one contributor alone:
+
+- It cannot reach a replica of its stage. The leader asks that replica. If it answers, and does not name the
+  contributor, the contributor sits the round out, unless it is needed. A link to another stage is avoided if another
+  route exists.
+- A replica holds up the average. The stage tries again. With flowing rounds, two such contributors add no chunks for 20
+  rounds, so they no longer need each other.
+- A neighbour is late, or sends values that are not finite. The microbatch is repeated, on another link if there is one.
+  A flowing round drops it instead, and ignores complaints of lateness.
+- The results of two members differ. Nobody is named.
+- A flowing round has another average. The founders' average is committed if they agree. After the first such report,
+  sums are signed for a round, which shows who is wrong.
 """
 
 from __future__ import annotations

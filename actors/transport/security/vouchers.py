@@ -3,6 +3,9 @@
 A voucher is an intermediate certificate with its private key. Its holder signs a certificate for a key of its own,
 which never leaves its machine. All keys that are certified with one voucher have its name, and count as one ticket: the
 run gives a stage to the first of them only.
+
+Only the owner can renew a ticket, because any member could otherwise keep an expired key in the run. A revocation names
+a certificate and spreads by gossip, so it needs no decision.
 """
 
 from __future__ import annotations

@@ -1,1 +1,6 @@
-"""What a run learns for its tokens: a scaling law, and the price of whatever saves bytes."""
+"""What a run learns for its tokens: a scaling law, and the price of whatever saves bytes.
+
+`prices.py` has each boundary's penalty. With Muon and an interval of 8, eight replicas in flowing rounds need 1.63
+times the tokens; see "The cost of rounds" in benchmarks/studies/open_runs.md. Other rounds follow "Many replicas" in
+benchmarks/studies/slow_links.md. A batch costs a factor of 1 + batch / critical batch (Power Lines, arXiv 2505.13738).
+"""

@@ -39,4 +39,14 @@ the leader lets the stage continue without it where it can, with the chunks that
 
 Founders share a link if their certificates name the same site. One of them then receives each sum and passes it on to
 the others. If it is lost, the average continues through another.
+
+The leader finds out who is late by comparing the late routes with the timely ones, so false complaints achieve nothing.
+
+A new leader continues the round. If the last stage loses all its work, the round begins again. Any other stage without
+work adds nothing to its outer step.
+
+Founders also refuse an average that a contributor has made far larger than its parts or recent averages allow.
+
+A cheater could compute each round's first step honestly, and invent the rest. That shows in the losses of its routes,
+which the leader compares with the others before the average.
 """
