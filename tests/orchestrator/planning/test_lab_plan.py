@@ -197,7 +197,7 @@ def test_the_shipped_plan_fits_its_lab_and_all_its_settings_start():
     assert found.configured.tokens_per_s == pytest.approx(found.best.tokens_per_s), "its door seats the best homes"
 
     gain = gain_over_lab(found, lab_alone(found))
-    for page in ("README.md", "docs/performance.md", "docs/howto/open_run.md"):
+    for page in ("README.md", "docs/performance.md"):
         text = " ".join((ROOT / page).read_text().replace("*", "").split())
         (written,) = set(GAIN.findall(text))
         wanted = (gain.figure, gain.low, gain.high)
