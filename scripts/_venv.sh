@@ -1,6 +1,8 @@
 # Sourced by the other scripts: changes to the project's folder and installs the project with an extra into .venv.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
+user_folder="$PWD"
+case "${PYTHON:-}" in [!/]*/*) PYTHON="$user_folder/$PYTHON" ;; esac
+CDPATH="" cd "$(dirname "${BASH_SOURCE[0]}")/.."
 unset PYTHONDONTWRITEBYTECODE # otherwise every process of a run compiles its imports again
 
 ensure_venv() { # ensure_venv EXTRA
@@ -29,6 +31,13 @@ ensure_venv() { # ensure_venv EXTRA
         (DS_ACCELERATOR=cpu .venv/bin/python -c 'import ray, torch, deepspeed, torch.distributed.checkpoint' >/dev/null 2>&1 &)
     fi
     export PATH="$PWD/.venv/bin:$PATH"
+}
+
+run_for_user() { # run_for_user MODULE [ARGS ...]; in the folder of the caller, to which paths in the arguments refer
+    export TESSERA_COMMAND=.venv/bin/tessera # for the commands that the last lines suggest
+    [ "$user_folder" -ef . ] || printf -v TESSERA_COMMAND %q "$PWD/$TESSERA_COMMAND"
+    cd "$user_folder"
+    exec python -P -m "$@" # without -P, the user's folder `checkpoint` would hide our package
 }
 
 _make_venv() { # _make_venv PYTHON; without Debian's python3-venv, `venv` fails after it has made bin/python
