@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from rich.console import Console
 
@@ -26,7 +27,7 @@ from orchestrator.telemetry.incidents.rising_validation import RisingValidation
 from orchestrator.telemetry.incidents.waiting import awaited_members, waiting_for
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
-from orchestrator.telemetry.sinks.base import OutputDelayedError, Sink
+from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError, Sink
 from orchestrator.telemetry.sinks.live_page import LivePage
 from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from orchestrator.telemetry.sinks.ray_metrics import RayMetrics
@@ -39,7 +40,7 @@ log = logging.getLogger("tessera.telemetry")
 
 
 class Telemetry:
-    """All outputs of a run. One that raises is disabled, logged and reported as an event; the run continues.
+    """All outputs of a run. One that raises is disabled, which the terminal and the report say; the run continues.
 
     Several participants may report the same commit or event. The outputs receive it once.
     """
@@ -54,6 +55,8 @@ class Telemetry:
         self._sinks: dict[str, Sink] = {}
         self._delayed: set[str] = set()
         """Outputs whose delay was reported."""
+        self._console: Console | None = None
+        self._wandb: WandbSink | None = None
         self._finished = False
         self._validation = RisingValidation()
         self.outcome_shown = False
@@ -123,13 +126,20 @@ class Telemetry:
                 config.progress, console, run_id, total_steps, verbose=verbose, codec=codec, is_plain=is_plain
             )
 
+        telemetry._console = console  # the display tells of the outputs before it
         telemetry.add("progress", display or progress)
         if config.ray_metrics:
             telemetry.add("ray metrics", lambda: RayMetrics(run_id))
         if config.wandb != "disabled":
             arguments = (config.wandb, config.wandb_project, run_id, folder, resolved_config, total_steps > 0)
             telemetry.add("wandb", lambda: WandbSink(*arguments))
+            telemetry._wandb = cast("WandbSink | None", telemetry._sinks.get("wandb"))
         return telemetry
+
+    @property
+    def offline_curves(self) -> str:
+        """The arguments of `wandb sync` for this run, once it has ended; empty if there is nothing to upload."""
+        return "" if self._wandb is None else self._wandb.sync_pattern()
 
     def record(self, folder: Path, *, resume: bool = False) -> None:
         """Open the report files, unless they are open or the telemetry has ended."""
@@ -315,11 +325,16 @@ class Telemetry:
     def _disabled(self, name: str, error: Exception) -> None:
         if name == "report":
             self.report_problem = str(error) or type(error).__name__
-        self._warn(TelemetryOutputFailed(name, f"{type(error).__name__}: {error}"))
+        why = str(error) if isinstance(error, OutputFailedError) else f"{type(error).__name__}: {error}"
+        self._warn(TelemetryOutputFailed(name, why))
 
     def _warn(self, event: RunEvent) -> None:
         log.warning("%s", event.sentence)
         self.report(event)
+        is_displayed = "progress" in self._sinks and not self._finished  # as an incident
+        if self._console is not None and not is_displayed:
+            with contextlib.suppress(Exception):  # the console may be what has failed
+                self._console.print(f"! {event.sentence}", highlight=False, markup=False, soft_wrap=True)
 
 
 def _as_at_the_end(status: MeshStatus) -> MeshStatus:

@@ -14,6 +14,7 @@ from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.cuts import first_era
 from orchestrator.ledger.genesis import Genesis
+from orchestrator.output.working_folder import WorkingFolder
 from orchestrator.run.control.kept_changes import ChangeKeeper
 from orchestrator.run.features.averaging_advice import AveragingWatch
 from orchestrator.run.features.catching_up import CatchingUp
@@ -36,6 +37,7 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     site = config.site
     if context.has_attached:  # first, since other features begin at the report's newest step
         yield CatchingUp(context)
+    yield StaysInFolder(context)
     yield VoterRemoval(context)
     if config.layout.reserved_stages and site.founds and site.trains:
         from orchestrator.run.features.door import DoorAndPage
@@ -69,6 +71,18 @@ def _club_evaluations(context: DriverContext) -> Iterator[Feature]:
         context.notify(f"This machine does not evaluate: {error}")
         return
     yield feature
+
+
+class StaysInFolder(Feature):
+    """Follows the working folder of a job when Ray unpacks it again."""
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._folder = WorkingFolder()
+
+    def status(self, status: MeshStatus) -> None:
+        """Any node that starts a participant may have replaced it."""
+        self._folder.restore()
 
 
 class VoterRemoval(Feature):

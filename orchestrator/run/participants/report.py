@@ -30,7 +30,6 @@ from orchestrator.ledger.serving_file import add_tallies
 from orchestrator.output.files import Journal, placed_lines
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.invitations import first_participants
-from orchestrator.telemetry.sinks.wandb_sink import sync_pattern
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.contributor import ContributorDisplay
 
@@ -105,7 +104,7 @@ def show_report(telemetry: Telemetry, folder: Path, console: Console, *, has_cur
     else:
         text = f"Report: {escape(str(folder / 'report.html'))}"
     console.print(text, highlight=False, soft_wrap=True)
-    if has_curves and (offline_runs := sync_pattern(folder)):
+    if has_curves and (offline_runs := telemetry.offline_curves):
         command = f"wandb sync {offline_runs}"
         console.print(
             f"To upload the curves to Weights & Biases: {command}", highlight=False, markup=False, soft_wrap=True

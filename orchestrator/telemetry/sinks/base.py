@@ -13,6 +13,10 @@ class OutputDelayedError(Exception):
     """An output cannot write at the moment. It keeps what it has received, and tries again by itself."""
 
 
+class OutputFailedError(Exception):
+    """An output has given up. The message says why."""
+
+
 class Sink(Protocol):
     """One output of `Telemetry`. It receives everything once, in order.
 

@@ -34,6 +34,14 @@ def logged_rows(path: Path) -> Iterator[dict[str, Any]]:
             yield {item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in items}
 
 
+def has_steps(path: Path) -> bool:
+    """Whether anything was logged to a file."""
+    try:
+        return any(logged_rows(path))
+    except OSError:
+        return False
+
+
 def _records(path: Path) -> Iterator[bytes]:
     """Yield the records up to the first one that is incomplete or damaged."""
     record = b""

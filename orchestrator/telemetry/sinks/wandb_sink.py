@@ -20,13 +20,14 @@ from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.data.lessons.scores import set_figures
 from orchestrator.output.shareable import shareable
+from orchestrator.output.working_folder import WorkingFolder
 from orchestrator.telemetry.format.changes import shown_changes
 from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.incident import Incident
+from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError
 from orchestrator.telemetry.sinks.recorder import record_from
-from orchestrator.telemetry.sinks.wandb_curves import IDS as IDS
 from orchestrator.telemetry.sinks.wandb_curves import Curves, curves_path, read_curves, write_curves
-from orchestrator.telemetry.sinks.wandb_files import offline_files
+from orchestrator.telemetry.sinks.wandb_files import has_steps, offline_files
 from orchestrator.telemetry.sinks.wandb_steps import StepLog
 from sharding.plan.steering import Change
 
@@ -34,7 +35,12 @@ log = logging.getLogger("tessera.telemetry")
 MODES = ("offline", "online", "disabled")
 CLOSE_S = 10.0
 """How long the end of a run waits for wandb to finish."""
+SLOW_CLOSE_S = 120.0
+"""How long it waits if nobody has asked it to stop, and wandb is only slow, as on a busy machine."""
 INIT_S = 20
+"""The time for wandb's server to answer."""
+START_S = 600
+"""The time for wandb's own process to start and to answer."""
 RETRY_S = 5.0
 MAX_RETRY_S = 600.0
 """The wait after a failure doubles from the first up to this."""
@@ -62,6 +68,8 @@ class WandbSink:
     Online mode takes the key from `wandb login` or WANDB_API_KEY, and never asks for it. A run that resumes in its
     checkpoint folder, or joins again, continues the curves. After a failure, it connects again. Steps that wandb has
     missed are taken from the journals. wandb reads its environment variables itself, so they are not overridden here.
+
+    What goes wrong in the thread is raised by the next `status`, or by `close`, so that the user is told.
     """
 
     def __init__(
@@ -92,13 +100,17 @@ class WandbSink:
         self._dropped = 0
         self._curves: Curves | None = None
         """The run of wandb that is continued; None for a new one."""
+        self._is_online = mode == "online"
         self._has_connected = False
+        self._has_logged = False
         self._failures = 0
         self._restarts = 0
         self._unlogged: _Row | None = None
         """The step that was taken from the queue, and that wandb has not accepted yet."""
         self._changes = 0
         """The number of the run's changes that were logged."""
+        self._working_folder = WorkingFolder()
+        self._problem: OutputDelayedError | OutputFailedError | None = None
         self._thread = threading.Thread(target=self._work, name="tessera-wandb", daemon=True)
         self._thread.start()
 
@@ -134,19 +146,37 @@ class WandbSink:
         for change in status.changes[self._changes :]:
             self._log(change_values(change))
             self._changes += 1
+        if (problem := self._problem) is not None:
+            raise problem.with_traceback(None)
 
     def close(self, outcome: str = "", failure: str = "") -> None:
-        """Let wandb finish, for CLOSE_S seconds at most."""
+        """Let wandb finish, for a limited time. Raises OutputFailedError if it lacks anything."""
+        if self._closing.is_set():
+            return
         self._outcome = outcome
         self._closing.set()
         self._has_begun.set()
         with contextlib.suppress(queue.Full):  # then the thread does not wait for the queue
             self._queue.put_nowait(None)
-        self._thread.join(CLOSE_S)
+        is_server_awaited = self._is_online and (self._has_connected or self._failures > 0)
+        wait_s = SLOW_CLOSE_S if outcome == "finished" and not is_server_awaited else CLOSE_S
+        self._thread.join(wait_s)
         if self._thread.is_alive():
-            log.warning("wandb did not finish within %.0f s; the next start gives it the last steps", CLOSE_S)
-        elif self._dropped:
-            log.warning("wandb was too slow: %d changes or evaluations were not logged", self._dropped)
+            raise OutputFailedError(f"it did not finish within {wait_s:.0f} s, and lacks the last steps until a resume")
+        if isinstance(self._problem, OutputFailedError):
+            raise self._problem
+        if self._dropped:
+            raise OutputFailedError(f"it was too slow, and lacks {self._dropped} changes or evaluations")
+
+    def sync_pattern(self) -> str:
+        """Return the offline runs with these curves, for a shell; nothing unless this start has added steps."""
+        if self._is_online or self._curves is None or not self._has_logged:
+            return ""
+        files = offline_files(self._files, self._curves.id)
+        folders = [str(path.parent) for path in files if has_steps(path)]
+        if len(folders) == len(files) > 1:
+            return f"{shlex.quote(str(self._files / 'wandb'))}/offline-run-*-{shlex.quote(self._curves.id)}*"
+        return shlex.join(folders)
 
     def _work(self) -> None:
         """Connect, and do so again after each failure, until the run ends. Steps wait in the queue meanwhile."""
@@ -167,12 +197,13 @@ class WandbSink:
             except BaseException as error:  # wandb also raises SystemExit and KeyboardInterrupt
                 _remove_exit_hook()
                 if not self._tries_again(error):
-                    log.warning("wandb is disabled: %s: %s", type(error).__name__, error)
+                    log.warning("wandb has failed", exc_info=error)
+                    self._problem = OutputFailedError(f"{type(error).__name__}: {error}")
                     return
 
     def _log_all(self) -> None:
         # wandb may answer for a deleted run only by a timeout, as it does in an outage.
-        doubts_id = self._failures % ATTEMPTS_PER_ID == ATTEMPTS_PER_ID - 1
+        doubts_id = self._is_online and self._failures % ATTEMPTS_PER_ID == ATTEMPTS_PER_ID - 1
         is_continued = self._curves is not None
         run, curves = self._start(None if doubts_id else self._curves)
         run.define_metric("*", step_metric="step")  # after a rollback, steps repeat
@@ -186,13 +217,15 @@ class WandbSink:
                     curves.complete_before = row.figures["step"]
                     write_curves(self._id_file, curves)
                 steps.add(row.figures)
+                self._has_logged = True
             self._unlogged = None
             self._failures = 0
-        has_steps = self._first_step is not None
-        if self._trains and (has_steps or (self._outcome and is_continued)):
+            self._problem = None
+        has_trained = self._first_step is not None
+        if self._trains and (has_trained or (self._outcome and is_continued)):
             steps.finish()
         run.finish(exit_code=int(self._outcome == "failed"))
-        if has_steps:
+        if has_trained:
             curves.complete_before = steps.next_step
             curves.complete_files = [path.parent.name for path in self._offline_files(curves)]
             write_curves(self._id_file, curves)
@@ -209,7 +242,7 @@ class WandbSink:
             trunk=[output / name for name in trunk.reports] if trunk else [],
         )
         complete_before = curves.complete_before
-        if self._arguments["mode"] == "online" and isinstance(uploaded := run.summary.get("step"), int):
+        if self._is_online and isinstance(uploaded := run.summary.get("step"), int):
             complete_before = max(complete_before, uploaded + 1)
         files = [path for path in self._offline_files(curves) if path.parent.name not in curves.complete_files]
         steps.skip(complete_before, files)
@@ -223,21 +256,19 @@ class WandbSink:
         """Wait for the next attempt; return False if there is none."""
         if isinstance(error, ImportError):
             return False
-        is_online = self._arguments["mode"] == "online"
-        may_have_lost_service = isinstance(error, ConnectionError) or (self._has_connected and not is_online)
+        may_have_lost_service = isinstance(error, ConnectionError) or not self._is_online
         if may_have_lost_service and self._restarts < MAX_RESTARTS:
             self._restarts += 1
             return True
-        if not is_online:
-            return False
-        if self._curves is not None and _DELETED.search(str(error)):
+        if self._is_online and self._curves is not None and _DELETED.search(str(error)):
             log.warning("The run %s of wandb was deleted, so a new one begins", self._curves.id)
             self._curves = None
             return True
         if self._closing.is_set():
             return False
         if not self._failures:
-            log.warning("wandb cannot be reached, and is tried again: %s: %s", type(error).__name__, error)
+            log.warning("wandb is tried again", exc_info=error)
+        self._problem = OutputDelayedError(f"{type(error).__name__}: {error}")
         wait_s = min(MAX_RETRY_S, RETRY_S * 2 ** min(self._failures, 20))
         self._failures += 1
         self._closing.wait(wait_s)  # the end of the run gets a last attempt
@@ -247,7 +278,9 @@ class WandbSink:
         """Return wandb's run with these curves, or a new one for None."""
         import wandb
 
-        timeouts = ("init_timeout", "login_timeout")
+        self._working_folder.restore()
+        answer_s = INIT_S if self._is_online else START_S
+        timeouts = {"init_timeout": answer_s, "login_timeout": answer_s}
         settings = wandb.Settings(
             silent=True,
             console="off",
@@ -255,13 +288,14 @@ class WandbSink:
             x_disable_meta=True,  # it would record the arguments of the process, which may have a ticket
             disable_git=True,
             save_code=False,
-            **{name: INIT_S for name in timeouts if f"WANDB_{name.upper()}" not in os.environ},
+            x_service_wait=START_S,
+            **{name: seconds for name, seconds in timeouts.items() if f"WANDB_{name.upper()}" not in os.environ},
         )
         self._files.mkdir(parents=True, exist_ok=True)
         given_id = os.environ.get("WANDB_RUN_ID")
         curves = earlier or (Curves(given_id) if given_id else Curves())
         resume: dict[str, Any] = {}
-        if earlier or self._arguments["mode"] == "online":
+        if earlier or self._is_online:
             resume = {"resume": "allow", "allow_val_change": True}
             if os.environ.get("WANDB_RESUME") and not self._has_connected:
                 del resume["resume"]
@@ -286,19 +320,6 @@ class WandbSink:
 def files_folder(folder: Path) -> Path:
     """Return the folder in which wandb makes its own, for a run with this report folder."""
     return Path(os.environ.get("WANDB_DIR") or folder).expanduser().absolute()
-
-
-def sync_pattern(folder: Path) -> str:
-    """Return the shell's pattern for the offline runs of a report folder; empty if it has none."""
-    files = files_folder(folder)
-    if files == folder.absolute():
-        return f"{shlex.quote(str(folder / 'wandb'))}/offline-run-*" if any(folder.glob("wandb/offline-run-*")) else ""
-    # WANDB_DIR may have the runs of other programs, too.
-    known = (read_curves(path) for path in (folder.parent / IDS).glob("*") if not path.suffix)
-    ids = [
-        curves.id for curves in known if curves and folder.name in curves.reports and offline_files(files, curves.id)
-    ]
-    return " ".join(f"{shlex.quote(str(files / 'wandb'))}/offline-run-*-{shlex.quote(id_)}*" for id_ in ids)
 
 
 def _remove_exit_hook() -> None:
@@ -346,9 +367,20 @@ def values(record: CommitRecord) -> dict[str, Any]:
         "tokens_per_s": record.tokens / record.seconds if record.tokens and record.seconds > 0 else None,
         "averaging_bytes": record.averaging_bytes,
         "control_bytes": record.control_bytes,
+        "participants": len(record.stages or record.hashes) or None,
+        "mfu": _mfu(record) if record.tokens else None,
+        "peak_memory_bytes": max((profile.peak_memory for profile in record.profiles.values()), default=0) or None,
     }
     found |= record.tally.figures()
     found |= {f"validation_{name}": value for name, value in set_figures(record.set_losses).items()}
     found |= {f"validation_{name}": value for name, value in record.validation_tally.figures().items()}
     found |= {f"boundary_bytes/{boundary}": sent for boundary, sent in record.boundary_bytes.items()}
     return {k: v for k, v in found.items() if v is not None and math.isfinite(v)} | {"step": record.step}
+
+
+def _mfu(record: CommitRecord) -> float | None:
+    """Return the MFU of all measured devices together."""
+    profiles = [profile for profile in record.profiles.values() if profile.peak_flops > 0]
+    if not profiles:
+        return None
+    return sum(profile.flops_per_s for profile in profiles) / sum(profile.peak_flops for profile in profiles)

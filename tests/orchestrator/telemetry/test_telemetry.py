@@ -30,6 +30,7 @@ from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks import ray_metrics, wandb_sink
+from orchestrator.telemetry.sinks.base import OutputFailedError
 from orchestrator.telemetry.telemetry import Telemetry
 from tests.orchestrator.telemetry import runs
 
@@ -298,6 +299,17 @@ def test_ray_metrics_do_nothing_without_ray(monkeypatch: pytest.MonkeyPatch) -> 
     assert "ray" not in sys.modules
 
 
+@pytest.mark.parametrize("breaks", ["commit", "close"])
+@pytest.mark.parametrize("name", ["progress", "another"])
+def test_the_terminal_says_once_that_an_output_has_failed(tmp_path: Path, name: str, breaks: str) -> None:
+    terminal = io.StringIO()
+    options = {"run_id": "x", "folder": tmp_path, "resolved_config": {}, "command": "", "total_steps": 3}
+    telemetry = Telemetry.open(QUIET, console=Console(file=terminal), **options)
+    telemetry.add(name, lambda: RecordingSink(breaks))
+    play(telemetry)
+    assert terminal.getvalue().count(f"! {name} is disabled: OSError: no room") == 1
+
+
 # wandb
 
 
@@ -308,18 +320,16 @@ def fake_wandb(monkeypatch: pytest.MonkeyPatch, init: Callable[..., Any]) -> Non
     monkeypatch.setitem(sys.modules, "wandb", module)
 
 
-def test_the_run_does_not_wait_for_a_wandb_that_hangs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_run_does_not_wait_for_a_wandb_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     release = threading.Event()
     fake_wandb(monkeypatch, lambda **_: release.wait())
-    monkeypatch.setattr(wandb_sink, "CLOSE_S", 0.05)
+    monkeypatch.setattr(wandb_sink, "SLOW_CLOSE_S", 0.05)
     monkeypatch.setattr(wandb_sink, "MAX_QUEUED_STEPS", 2)
     sink = wandb_sink.WandbSink("online", "tessera", "run-x", tmp_path, {})
     for record in runs.commits(5, []):
         sink.commit(record)
-    sink.close("finished")
-    assert "did not finish" in caplog.text
+    with pytest.raises(OutputFailedError, match="did not finish"):
+        sink.close("finished")
     release.set()
     sink._thread.join(5)
 

@@ -7,18 +7,28 @@ import subprocess
 import sys
 import time
 from dataclasses import replace
+from pathlib import Path
 from unittest import mock
 
 import pytest
 
+from actors.steps.consensus.commit_record import StepProfile
 from orchestrator.config.loading import load
 from orchestrator.output.files import Journal
 from orchestrator.telemetry.sinks import wandb_sink
+from orchestrator.telemetry.sinks.base import OutputDelayedError
+from orchestrator.telemetry.sinks.wandb_files import logged_rows
 from tests.offline_wandb import offline_rows
 from tests.orchestrator.telemetry import runs
 
 RECORDS = list(runs.commits(400, []))
 TOKENS = RECORDS[0].tokens
+
+
+@pytest.fixture(autouse=True)
+def own_service(monkeypatch):
+    """The programs of these tests must not use the process of wandb that an earlier test has started."""
+    monkeypatch.delenv("WANDB_SERVICE", raising=False)
 
 
 @pytest.fixture
@@ -43,6 +53,7 @@ def start(folder, records, *, attaches=False, outcome="stopped", unheard=(), **c
         sink.commit(record)
     sink.close(outcome)
     sink._thread.join()
+    return sink
 
 
 def logged(wandb, name):
@@ -109,12 +120,68 @@ def test_the_real_wandb_reads_its_variables(tmp_path, monkeypatch):
     for name in names:
         monkeypatch.setenv(f"WANDB_{name}", f"my-{name}")
     monkeypatch.setenv("WANDB_DIR", str(tmp_path / "scratch"))
-    assert run_program(tmp_path / "a", "start(folder, RECORDS[:2])").stderr == ""
+    done = run_program(tmp_path / "a", "print(start(folder, RECORDS[:2]).sync_pattern())")
+    assert done.stderr == ""
     (file,) = tmp_path.rglob("*.wandb")
     assert [name for name in names if f"my-{name}".encode() not in file.read_bytes()] == []
-    listed = subprocess.check_output(f"ls -d {wandb_sink.sync_pattern(tmp_path / 'a')}", shell=True, text=True)
+    listed = subprocess.check_output(f"ls -d {done.stdout}", shell=True, text=True)
     assert listed.strip() == str(file.parent)
     assert file.is_relative_to(tmp_path / "scratch")
+
+
+REPLACED_FOLDER = """
+import threading
+unpacked = folder.parent / "unpacked"
+unpacked.mkdir()
+os.chdir(unpacked)
+is_replaced = threading.Event()
+work = wandb_sink.WandbSink._work
+wandb_sink.WandbSink._work = lambda sink: is_replaced.wait() and work(sink)
+sink = wandb_sink.WandbSink("offline", "tessera", "a", folder, {})
+unpacked.rmdir()
+unpacked.mkdir()
+for record in RECORDS[:3]:
+    sink.commit(record)
+is_replaced.set()
+sink.close("finished")
+"""
+
+
+@pytest.mark.slow
+def test_a_wandb_that_starts_after_ray_has_unpacked_the_jobs_folder_again_gets_all_steps(tmp_path):
+    assert run_program(tmp_path / "a", REPLACED_FOLDER).stderr == ""
+    assert [row["step"] for row in offline_rows(tmp_path / "a")] == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_the_line_for_an_upload_names_no_earlier_training_and_no_empty_run(tmp_path):
+    starts = "for steps in (2, 0, 3): print(start(folder, RECORDS[:steps]).sync_pattern())"
+    first, empty, last = run_program(tmp_path / "a", starts).stdout.splitlines()
+    assert empty == "" and first != last
+    (file,) = Path(last).glob("*.wandb")
+    assert [row["step"] for row in logged_rows(file)] == [0, 1, 2]
+
+
+def test_an_offline_wandb_that_fails_at_first_says_so_and_then_gets_all_steps(wandb, tmp_path):
+    wandb.init.side_effect = TimeoutError("the machine is busy")
+    sink = wandb_sink.WandbSink("offline", "tessera", "a", tmp_path / "a", {})
+    for record in RECORDS[:3]:
+        sink.commit(record)
+    with pytest.raises(OutputDelayedError, match="the machine is busy"):
+        while sink._thread.is_alive():
+            sink.status(runs.status([], 3, 20))
+    wandb.init.side_effect = None
+    sink.close("finished")
+    assert logged(wandb, "step") == [0, 1, 2]
+
+
+def test_a_step_has_the_mfu_of_all_devices_the_largest_memory_and_the_number_of_participants():
+    profiles = {
+        "fast": StepProfile(seconds=2.0, flops=120.0, peak_flops=300.0, peak_memory=7),
+        "slow": StepProfile(seconds=1.0, flops=40.0, peak_flops=100.0, peak_memory=9),
+    }
+    figures = wandb_sink.values(replace(RECORDS[0], profiles=profiles, stages={"fast": 0, "slow": 1, "third": 1}))
+    assert (figures["mfu"], figures["peak_memory_bytes"], figures["participants"]) == (0.25, 9, 3)
 
 
 SIGNALLED = """
