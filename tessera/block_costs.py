@@ -17,6 +17,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from sharding.config import ModelConfig
 from sharding.model.own_block import new_block
 from sharding.parts import PartError, find_part
+from tessera.block_causality import check_causal
 
 aten = torch.ops.aten
 PRODUCTS = {aten.mm: 0, aten.bmm: 0, aten.mv: 0, aten.addmm: 1, aten.baddbmm: 1, aten.addmv: 1}
@@ -43,7 +44,9 @@ def measured(model: ModelConfig, seq_len: int) -> ModelConfig:
     except Exception:  # the meta device has no values to route by; a real mistake comes again
         flops, saved = _forward_with_values(block, model, seq_len)
     per_token = {"block_flops": round(flops / seq_len), "block_activations": round(saved / seq_len)}
-    return dataclasses.replace(model, block_sizes=sizes, **per_token)  # type: ignore[arg-type]
+    model = dataclasses.replace(model, block_sizes=sizes, **per_token)  # type: ignore[arg-type]
+    check_causal(model, seq_len)
+    return model
 
 
 def _forward_with_values(block: nn.Module, model: ModelConfig, tokens: int) -> tuple[int, int]:

@@ -99,7 +99,7 @@ class Comparison:
                 return positions_BT, None
 
         _, within = reaching(self._switch.length if self._switch else self._longest)
-        if within is not None and not _is_near(within[:, :-1], wanted[:, :-1]):
+        if within is not None and not is_near(within[:, :-1], wanted[:, :-1]):
             raise UnfitModelError("its positions change with the length of a text in a way that Tessera does not know")
         if self._switch is not None:
             positions_BT, beyond = reaching(2 * self._switch.length)
@@ -136,7 +136,7 @@ class Comparison:
         except Exception as error:
             reason = f"its layers fail when they are on different stages ({first_line(error)})"
             raise UnfitModelError(f"{reason}, as layers do that share keys and values") from error
-        if not _is_near(found, wanted):
+        if not is_near(found, wanted):
             raise UnfitModelError("its layers pass on more than one tensor: cut into stages, it gives other logits")
         direction = torch.randn(wanted.shape, generator=self._generator)
         with ExitStack() as stack:
@@ -149,7 +149,7 @@ class Comparison:
         expected = dict(self._whole_gradients())
         floor = 1e-3 * max(float(one.abs().max()) for one in expected.values())  # some are zero but for rounding
         for name, one in expected.items():
-            if not _is_near(gradients.get(name, 0 * one), one, 10 * TOLERANCE, floor):
+            if not is_near(gradients.get(name, 0 * one), one, 10 * TOLERANCE, floor):
                 raise UnfitModelError(f"cut into stages, it gives another gradient of {name}")
 
     def _whole_gradients(self) -> Iterator[tuple[str, Tensor]]:
@@ -202,12 +202,13 @@ def _counted_inputs(layers: Iterable[nn.Module]) -> Iterator[list[int]]:
         yield counts
 
 
-def _is_near(found: Tensor, wanted: Tensor, tolerance: float = TOLERANCE, floor: float = 0.0) -> bool:
+def is_near(found: Tensor, wanted: Tensor, tolerance: float = TOLERANCE, floor: float = 0.0) -> bool:
+    """Whether values equal the wanted ones, within a tolerance that is relative to the largest."""
     return bool((found - wanted).abs().max() <= tolerance * wanted.abs().max().clamp_min(floor))
 
 
 def _gives(compute: Callable[[], Tensor], wanted: Tensor) -> bool:
     try:
-        return _is_near(compute(), wanted)
+        return is_near(compute(), wanted)
     except Exception:  # a model that cannot do something fails in its own way
         return False

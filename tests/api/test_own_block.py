@@ -181,3 +181,56 @@ def test_a_mesh_equals_the_reference_through_a_kill(own, block, options, optimiz
         world.until(lambda: world.liveness.finished, 300, "the end of the run")
         assert victim.shards.engine.parameter_hash() == world.named("s1r1").shards.engine.parameter_hash()
         assert [world.invariants.steps[step].loss for step in range(5)] == pytest.approx(losses[:5], rel=1e-5)
+
+
+class Mixing(nn.Module):
+    """Mixes tokens in one of several ways, behind a gate that begins closed."""
+
+    def __init__(self, model, way):
+        super().__init__()
+        width = model.hidden_size
+        self.way = way
+        self.gate = nn.Parameter(torch.zeros(()))
+        self.attention = nn.TransformerEncoderLayer(width, 2, 8, dropout=0.0, batch_first=True)
+        self.recurrent = nn.GRU(width, width, batch_first=True, bidirectional=way == "both directions")
+        self.convolution = nn.Conv1d(width, width, 3, padding=2)
+        self.across = nn.Linear(64, 64)
+        self.register_buffer("mask", torch.ones(64, 64, dtype=torch.bool).triu(2 if way == "mask off by one" else 1))
+
+    def forward(self, x):
+        tokens, width = x.shape[1:]
+        ways = {
+            "mask": lambda: self.attention(x, self.mask[:tokens, :tokens]),
+            "mask off by one": lambda: self.attention(x, self.mask[:tokens, :tokens]),
+            "no mask": lambda: self.attention(x),
+            "one direction": lambda: self.recurrent(x)[0],
+            "both directions": lambda: self.recurrent(x)[0][..., width:],
+            "left padding": lambda: self.convolution(x.mT).mT[:, :-2],
+            "same padding": lambda: self.convolution(x.mT).mT[:, 1:-1],
+            "detached mean": lambda: x.mean(1, keepdim=True).detach(),
+            "one length": lambda: self.across(x.mT).mT,
+        }
+        return x + self.gate * ways[self.way]()
+
+
+@pytest.mark.parametrize("way", ["mask", "one direction", "left padding"])
+def test_a_block_may_mix_earlier_tokens(way, register):
+    register("block", "mixing", Mixing)
+    assert measured(dataclasses.replace(LLAMA, block="mixing", block_options={"way": way}), 64).block_sizes
+
+
+@pytest.mark.parametrize(
+    "way", ["no mask", "mask off by one", "both directions", "same padding", "detached mean", "one length"]
+)
+def test_a_block_that_sees_later_tokens_is_refused(way, register):
+    register("block", "mixing", Mixing)
+    with pytest.raises(PartError, match="depend on later ones"):
+        measured(dataclasses.replace(LLAMA, block="mixing", block_options={"way": way}), 64)
+
+
+def test_a_block_too_large_for_the_driver_is_refused_by_its_narrow_copy(own):
+    def unmasked(model):
+        return nn.TransformerEncoderLayer(model.hidden_size, 2, model.intermediate_size, 0.0, batch_first=True)
+
+    with pytest.raises(PartError, match="depend on later ones"):
+        own(unmasked, dataclasses.replace(LLAMA, hidden_size=16384, intermediate_size=65536))
