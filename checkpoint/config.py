@@ -25,7 +25,7 @@ class CheckpointConfig:
     """Where a run writes checkpoints, which ones it keeps, and from which one it resumes."""
 
     url: str = ""
-    """Folder for checkpoints: a path or any fsspec URL (file://, memory://, s3://). Each stage needs a participant that
+    """Folder for checkpoints: a path, or a bucket (s3://, gs://, az://). Each stage needs a participant that
     can access it. Empty: a club keeps them on its members' disks. Other runs write none, unless `keep_model` is set."""
     interval: Annotated[int, Interval(ge=1, le=1_000_000_000), Unit("commits")] = 50
     """Commits until the next checkpoint is due."""

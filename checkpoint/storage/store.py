@@ -20,7 +20,7 @@ from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
 from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.s3_keys import error_code, is_refused_key, renew_key
-from checkpoint.storage.urls import open_place, open_public_place
+from checkpoint.storage.urls import OBJECT_STORES, open_place, open_public_place
 
 Answer = TypeVar("Answer")
 TEMPORARY_PREFIX = ".writing-"
@@ -258,6 +258,8 @@ class Store:
         return data
 
     def _put_object(self, path: str, data: bytes | bytearray | memoryview, **options: str) -> None:
+        if not OBJECT_STORES.intersection(self.protocols):  # SFTP, for example, has real folders
+            self._fs.makedirs(posixpath.dirname(self._full(path)), exist_ok=True)
         with self._meter.writing(self._fs, len(data)) if self._meter else contextlib.nullcontext():
             self._fs.pipe_file(self._full(path), bytes(data), **options)
 
@@ -343,7 +345,7 @@ def _tail(name: str, full: str) -> str:
 
 
 def _file_info(entry: dict[str, Any]) -> FileInfo:
-    for key in ("mtime", "LastModified", "modified", "updated", "created"):
+    for key in ("mtime", "LastModified", "last_modified", "modified", "updated", "created"):
         value = entry.get(key)
         if value is not None and not isinstance(value, str):
             seconds = value.timestamp() if hasattr(value, "timestamp") else float(value)

@@ -14,6 +14,8 @@ _WITHOUT_CREDENTIALS: dict[str, dict[str, Any]] = {
     "hf": {"token": False},
 }
 _SAME_SCHEMES = {"s3a": "s3", "gcs": "gs", "az": "abfs"}
+OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "oss", "oci", "cos", "tos", "memory"})
+"""The protocols whose files appear whole or not at all, and need no folders."""
 
 
 def local_path(text: str) -> str | None:
@@ -26,6 +28,12 @@ def local_path(text: str) -> str | None:
     path = text.removeprefix("file://")
     first, chained, _ = path.partition("::")
     return None if "://" in path or (chained and first in fsspec.available_protocols()) else os.path.expanduser(path)
+
+
+def writes_atomically(text: str) -> bool:
+    """Whether a path or URL is a folder of this machine or in an object store, where no reader finds half a file."""
+    scheme = text.partition("://")[0]
+    return local_path(text) is not None or (scheme in {*OBJECT_STORES, "local"} and "::" not in text)
 
 
 def open_place(text: str) -> tuple[Any, str]:

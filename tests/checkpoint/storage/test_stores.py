@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from fsspec.implementations.local import LocalFileSystem
 
 from checkpoint.catalog import CheckpointState, catalog, newest_good
 from checkpoint.format.errors import StoreError
@@ -68,3 +70,17 @@ def test_waits_double_up_to_the_last_attempt() -> None:
     assert [retry.wait(failures) for failures in range(1, 7)] == [True] * 5 + [False]
     assert waits == pytest.approx([1.0, 2.0, 4.0, 5.0, 5.0], rel=retry.jitter)
     assert waits[-1] != waits[-2], "participants that fail together do not retry together"
+
+
+def test_a_file_system_with_real_folders_gets_them_and_azure_has_times(tmp_path):
+    class Remote(LocalFileSystem):
+        protocol = "sftp"
+
+        def info(self, path, **options):
+            found = super().info(path, **options)
+            written = datetime.fromtimestamp(1_000, UTC)
+            return {"name": found["name"], "size": found["size"], "type": found["type"], "last_modified": written}
+
+    store = Store(Remote(), str(tmp_path), IMPATIENT)
+    store.put("new/folder/file", b"abc")
+    assert [(one.size, one.modified) for one in store.files("new/folder").values()] == [(3, 1_000)]
