@@ -18,9 +18,9 @@ import torch
 import torch.distributed as dist
 
 from sharding.engine.process_group import keep_compiler_out_of_optimizers
+from sharding.engine.rank_variables import set_rank_variables
 from tessera.errors import ConfigError
 
-ONE_RANK = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_SIZE": "1"}
 THREADS_END_S = 2.0
 """The time that our threads have to end. One that a user's part has started may stay."""
 DEEPSPEED_GLOBALS = (
@@ -52,7 +52,7 @@ def borrowed_process() -> Iterator[None]:
         stack.callback(torch.set_default_dtype, torch.get_default_dtype())
         stack.enter_context(_restored_libraries())
         stack.enter_context(torch.enable_grad())
-        os.environ.update(ONE_RANK)
+        set_rank_variables(rank=0, local_rank=0, world_size=1)
         torch.set_default_dtype(torch.float32)
         # A part that draws random numbers repeats, whatever the test has drawn before.
         random.seed(0)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from actors.transport.wire.errors import IdentityError
 
 OWN_PACKAGES = ("actors", "checkpoint", "orchestrator", "sharding", "tessera")
+NCCL_CAUSE = "Last error:"
+"""torch's first line only says that NCCL has failed. The reason follows this line."""
 
 
 class CannotStartError(RuntimeError):
@@ -39,6 +41,8 @@ def _message(error: BaseException) -> str:
     """Return the text of the innermost cause in one line, or its class if it has no text."""
     cause = innermost_cause(error)
     lines = str(cause).strip().splitlines() or [type(cause).__name__]
+    if NCCL_CAUSE in lines[:-1] and not lines[0].startswith(("ray::", "Traceback ")):
+        return f"{lines[0]}: {lines[lines.index(NCCL_CAUSE) + 1]}"
     remote = "ray::" in lines[0] or any(line.startswith("Traceback ") for line in lines)
     return lines[-1] if remote else lines[0]  # Ray quotes the traceback of another process, which ends with the error
 

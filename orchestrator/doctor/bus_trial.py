@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection, wait
 from typing import cast
 
+from actors.interface.errors import reason
 from orchestrator.doctor.trial_result import TrialResult, without_personal_details
 from sharding.devices import NO_DIRECT_TRANSFERS
 from sharding.measurement.card_lists import card_id, only_card
@@ -158,7 +159,12 @@ def _rank(
         dist.all_reduce(values)  # NCCL connects in its first call
         if not (values.cpu() == ranks * (ranks + 1) / 2).all():
             raise _BrokenBusError("an all-reduce between the cards gives wrong sums")
-        dist.all_reduce(values[:1])  # all ranks have finished that comparison
+        # Only an all-to-all connects every pair of ranks, which takes most of the shared memory that a run needs.
+        received = torch.empty_like(values[:ranks])
+        dist.all_to_all_single(received, torch.full((ranks,), rank + 1.0).to(device))
+        if received.tolist() != list(range(1, ranks + 1)):
+            raise _BrokenBusError("an all-to-all between the cards delivers wrong values")
+        dist.all_reduce(values[:1])  # all ranks have finished these comparisons
         accelerator(device).synchronize()
         began = time.perf_counter()
         for _ in range(REPEATS):
@@ -168,7 +174,7 @@ def _rank(
     except _BrokenBusError as error:
         output.send(error)
     except Exception as error:  # an untried machine may raise anything, and that is what the report is for
-        text = f"{type(error).__name__}: {error}"
-        is_in_transfer = is_ready and "out of memory" not in text
+        text = reason(error)
+        is_in_transfer = is_ready and "out of memory" not in str(error)
         output.send(_BrokenBusError(text) if is_in_transfer else _TrialError(text))
     time.sleep(DEADLINE_S)  # the other ranks may still need this one

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import math
 import os
 import platform
 import resource
@@ -23,6 +24,7 @@ from actors.transport.connections.sockets import own_addresses
 from checkpoint.storage.free_space import WINDOWS_DRIVE, free_bytes
 from checkpoint.storage.user_folders import UnusableFolderError
 from orchestrator.config.home_threads import allowed_cores, available_memory
+from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.tokens.tokenised import cache_folder
 from orchestrator.doctor.finding import Finding, Level, good
@@ -40,6 +42,9 @@ MIN_DISK = 1_000_000_000
 MIN_FILES = 4096
 """Open files of one process. Ray recommends more for large clusters."""
 SHARED_MEMORY = Path("/dev/shm")
+NCCL_PAIR_BYTES = 20_000_000
+"""The shared memory for each ordered pair of GPUs without peer access: an all-to-all has two channels of 9.6 MB."""
+ADVISED_SHM_GB = 4
 PROXIES = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY")
 DISTRIBUTION = "tessera-train"
 NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
@@ -84,13 +89,26 @@ def check_memory() -> Iterator[Finding]:
 
 
 def check_shared_memory(config: RunConfig) -> Iterator[Finding]:
-    """Check the shared memory through which the processes of a participant pass tensors."""
-    wanted = config.ray.object_store_mb << 20
-    if SHARED_MEMORY.is_dir() and (free := shutil.disk_usage(SHARED_MEMORY).free) < wanted:
-        text = (
-            f"{SHARED_MEMORY} has {size(free)} free, and Ray wants {size(wanted)}: tensors go through the disk instead"
-        )
-        yield Finding("shared memory", Level.WARNING, text, "In Docker, set --shm-size=1g")
+    """Check the shared memory through which the processes of a participant, and its GPUs, pass tensors."""
+    of_ray = config.ray.object_store_mb << 20
+    gpus = _connected_gpus(config)
+    wanted = of_ray + gpus * (gpus - 1) * NCCL_PAIR_BYTES
+    if not SHARED_MEMORY.is_dir() or (free := shutil.disk_usage(SHARED_MEMORY).free) >= wanted:
+        return
+    if gpus > 1:
+        harm = f"Ray and {gpus} GPUs want {size(wanted)}: NCCL fails unless the GPUs have peer access"
+    else:
+        harm = f"Ray wants {size(wanted)}: tensors go through the disk instead"
+    remedy = f"In Docker, set --shm-size={max(ADVISED_SHM_GB, math.ceil(2 * wanted / 2**30))}g"
+    yield Finding("shared memory", Level.WARNING, f"{SHARED_MEMORY} has {size(free)} free, and {harm}", remedy)
+
+
+def _connected_gpus(config: RunConfig) -> int:
+    """Return how many GPUs one participant may use here. A lab's degrees are planned later, for all that it has."""
+    ranks = [local.world_size for local in variants(config.local).values() if local.wants_cards]
+    if max(ranks, default=0) == 1 and (driver := find_driver()) is not None:
+        return len(driver.visible_cards())
+    return max(ranks, default=0)
 
 
 def check_processor() -> Iterator[Finding]:

@@ -256,7 +256,7 @@ class StageEngine(FormerMembers):
         accelerator(self.device).release_cache()
         zero_group = getattr(self._optimizer, "dp_process_group", None)
         process_groups = (None, ranks.tensor.processes, ranks.same_slices, zero_group)
-        connect_groups(process_groups, self.device, stage_parameters(spec.model, spec.stage))
+        connect_groups(process_groups, self.device)
         sums, slower_way = choose_and_explain_sums(
             self._as_computed(), spec.stage, self.device, spec.in_flight, spec.needed_memory, spec.memory_share
         )

@@ -27,14 +27,13 @@ import torch.distributed as dist
 
 from sharding.accelerators import accelerator
 from sharding.devices import NO_DIRECT_TRANSFERS, BusError
+from sharding.engine.rank_variables import set_rank_variables
 
 COMPILES = "deepspeed.runtime.zero.muon.original_muon"
 COLLECTIVE_TIMEOUT = timedelta(seconds=300)
 """Timeout of one collective call between local devices."""
 FIRST_COLLECTIVE_S = 120.0
 """The time for the first call between cards, in which NCCL also loads its kernels and connects."""
-_CONNECTING_VALUES = 1 << 20
-"""For each pair of ranks. NCCL gives a small message fewer of its channels, and connects only those."""
 DEEPSPEED_ACCELERATORS = {"cpu": "CPU_Accelerator", "cuda": "CUDA_Accelerator", "mps": "MPS_Accelerator"}
 
 
@@ -65,7 +64,7 @@ def import_deepspeed(device: str, *, compiles: bool = False) -> Any:
     compiles: torch.compile will be used.
     """
     if device in ("cpu", "mps"):
-        os.environ.setdefault("DS_ACCELERATOR", device)
+        os.environ["DS_ACCELERATOR"] = device
     if not compiles:  # the decorators of DeepSpeed's optimizers would load torch's compiler, 1.5 s of CPU time
         os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")
     logging.getLogger("DeepSpeed").setLevel(logging.ERROR)
@@ -95,12 +94,7 @@ def join_group(rank: int, world_size: int, rendezvous: str, device: str) -> None
     """Join the process group of the local ranks through the file store at `rendezvous`, once in a process."""
     if dist.is_initialized():
         return
-    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):  # all ranks are on this machine
-        os.environ.setdefault(name, "lo" if sys.platform == "linux" else "lo0")
-    local = accelerator(device).select(rank)  # DeepSpeed selects the GPU with the number LOCAL_RANK
-    # Without LOCAL_SIZE, ZeRO 3 on a CPU starts a process to count NUMA nodes each time that it reduces gradients.
-    sizes = {"WORLD_SIZE": world_size, "LOCAL_SIZE": world_size}
-    os.environ.update({key: str(value) for key, value in {"RANK": rank, "LOCAL_RANK": local, **sizes}.items()})
+    set_rank_variables(rank, accelerator(device).select(rank), world_size)
     stores: Any = dist  # torch does not declare its stores as exported
     store = stores.HashStore() if world_size == 1 else stores.FileStore(rendezvous, world_size)
     backend = accelerator(device).collectives if world_size > 1 else "gloo"
@@ -114,18 +108,17 @@ def join_group(rank: int, world_size: int, rendezvous: str, device: str) -> None
         vars(groups)["_WORLD_GROUP"] = dist.group.WORLD
 
 
-def connect_groups(groups: Iterable[dist.ProcessGroup | None], device: str, parameters: int) -> None:
+def connect_groups(groups: Iterable[dist.ProcessGroup | None], device: str) -> None:
     """Let NCCL take its memory now, so that what a card then reports as free stays free. A collective call.
 
     NCCL connects a group in its first call, and each pair of ranks in their first all-to-all, outside torch's cache.
+    The size of that call does not matter: the first message to a peer connects all of that peer's channels.
 
     groups: those that the shard will use, in the same order on all ranks. None stands for that of all ranks.
-    parameters: those of the stage. A small one sends small messages, and should not need the room for large ones.
     """
     if not dist.is_initialized() or dist.get_backend() != "nccl":
         return
-    per_pair = max(1, min(_CONNECTING_VALUES, parameters // 64))
-    values = torch.zeros(dist.get_world_size() * per_pair, device=device)
+    values = torch.zeros(dist.get_world_size(), device=device)
     for group in groups:
         dist.all_reduce(values, group=group)
     dist.all_to_all_single(torch.empty_like(values), values)

@@ -238,3 +238,13 @@ def test_the_manuals_test_of_a_kill_works_as_typed_without_ray():
     assert done.returncode == 0, done.stdout
     events = [json.loads(line) for line in next(Path().rglob("outputs/test/events.jsonl")).read_text().splitlines()]
     assert "restart" in {event["kind"] for event in events}
+
+
+@pytest.mark.slow
+def test_the_variables_of_mpirun_change_no_loss_and_come_back(monkeypatch):
+    config = TINY | {"train": TINY["train"] | {"steps": 2}}
+    plain = simulate(config).losses
+    monkeypatch.setenv("OMPI_COMM_WORLD_LOCAL_RANK", "1")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "absent0")
+    assert simulate(config).losses == plain
+    assert os.environ["GLOO_SOCKET_IFNAME"] == "absent0"

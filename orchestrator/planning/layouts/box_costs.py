@@ -136,7 +136,7 @@ class BoxCosts:
             use = None
             if on_card <= card_bytes and needed.machine.total * degrees.cards <= machine.machine_memory:
                 use = self._priced(stage, machine, run, room_on_card(card_bytes, on_card))
-                use = replace(use, card_bytes=needed.gpu.total, fits=True)
+                use = replace(use, card_bytes=on_card, fits=True)
             self._priced_ways[key] = use
         return self._priced_ways[key]
 

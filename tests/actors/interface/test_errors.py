@@ -32,3 +32,16 @@ def passed_on(error: Exception, *, times: int = 1) -> BaseException:
 )  # fmt: skip
 def test_the_reason_of_an_error_is_its_innermost_cause(error: BaseException, expected: str) -> None:
     assert reason(error) == expected
+
+
+def test_an_error_of_nccl_keeps_its_cause():
+    error = RuntimeError(
+        "NCCL error in: NCCLUtils.cpp:77, unhandled cuda error, NCCL version 2.27.5\n"
+        "ncclUnhandledCudaError: Call to CUDA function failed.\n"
+        "Last error:\n"
+        "Cuda failure 217 'peer access is not supported between these two devices'\n"
+        "Exception raised from create at NCCLUtils.cpp:77 (most recent call first):"
+    )
+    for one in (error, passed_on(error)):
+        assert reason(one).startswith("RuntimeError: NCCL error in")
+        assert reason(one).endswith("Cuda failure 217 'peer access is not supported between these two devices'")

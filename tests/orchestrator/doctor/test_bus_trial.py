@@ -14,6 +14,7 @@ from rich.console import Console
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor import bus_trial, device_proof
+from orchestrator.doctor import machine as machine_checks
 from orchestrator.doctor.bus_trial import Bus, bus_gbps, measure_bus
 from sharding.local_config import LocalConfig
 from sharding.measurement.nvidia import Card, Driver
@@ -138,3 +139,21 @@ def test_processes_that_do_not_start_are_ended_and_do_not_blame_the_bus(monkeypa
     bus = measure_bus(2, {}, "cpu")
     assert "have not started" in bus.problem and not bus.is_broken
     assert set(multiprocessing.active_children()) <= before
+
+
+@pytest.mark.parametrize(
+    ("settings", "cards", "free_mib", "is_enough"),
+    [
+        (["local.data_parallel=8", "train.microbatch_size=8"], 0, 1024, False),
+        (["local.data_parallel=8", "train.microbatch_size=8"], 0, 4096, True),
+        (["local.data_parallel=8", "train.microbatch_size=8", "local.device=cpu"], 8, 1024, True),
+        ([], 8, 1024, False),  # a lab, whose degrees are planned later
+        ([], 1, 1024, True),
+    ],
+)
+def test_shared_memory_has_room_for_each_pair_of_gpus(settings, cards, free_mib, is_enough, monkeypatch, tmp_path):
+    monkeypatch.setattr(machine_checks, "SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr(machine_checks, "find_driver", lambda: mock.Mock(visible_cards=lambda: [0] * cards))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: mock.Mock(free=free_mib << 20))
+    remedies = [one.remedy for one in machine_checks.check_shared_memory(load(None, settings))]
+    assert remedies == ([] if is_enough else ["In Docker, set --shm-size=4g"])

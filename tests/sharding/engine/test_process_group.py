@@ -65,3 +65,28 @@ def test_a_wrong_first_sum_is_refused_without_advice_that_was_followed(monkeypat
     check_bus(lambda value: value.add_(2))
     with pytest.raises(BusError, match=r"wrong sum\. NCCL_P2P_DISABLE=1 has not helped"):
         check_bus(lambda value: value.add_(1))
+
+
+def test_a_rank_keeps_nothing_of_the_launcher_that_has_started_ray(tmp_path):
+    inherited = {
+        "OMPI_COMM_WORLD_LOCAL_RANK": "0",
+        "MV2_COMM_WORLD_RANK": "3",
+        "PMI_SIZE": "8",
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+        "MASTER_ADDR": "node-1",
+        "SM_TRAINING_ENV": "{}",
+        "GLOO_DEVICE_TRANSPORT": "TCP_TLS",
+        "NCCL_COMM_ID": "node-1:7000",
+        "NCCL_NET": "IB",
+    }
+    replaced = {"RANK": "5", "LOCAL_WORLD_SIZE": "8", "GLOO_SOCKET_IFNAME": "ib0", "NCCL_SOCKET_IFNAME": "ib0"}
+    chosen = {"NCCL_P2P_DISABLE": "1", "NCCL_DEBUG": "INFO", "NCCL_RUNTIME_CONNECT": "1", "SLURM_JOB_ID": "7"}
+    with (
+        mock.patch.dict(os.environ, inherited | replaced | chosen),
+        mock.patch.object(process_group, "dist", **{"is_initialized.return_value": False}),
+    ):
+        process_group.join_group(1, 2, str(tmp_path / "store"), "cpu")
+        assert not inherited.keys() & os.environ.keys()
+        assert [os.environ[name].removesuffix("0") for name in replaced] == ["1", "2", "lo", "lo"]
+        assert chosen.items() <= os.environ.items()
+        assert os.environ["NCCL_CUMEM_HOST_ENABLE"] == "0"
