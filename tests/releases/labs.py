@@ -62,9 +62,14 @@ def log_in(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def job_spec(home: Path) -> ParticipantSpec:
     """Return the participant that the job of the lab which is logged in would start."""
-    config = resolve_config(_host_config() if home.name == HOST else _guest_config(site_folder(home)))
+    config = resolve_config(job_config(home))
     (spec,) = invited_specs(config, read_invitation(config)[1])
     return spec
+
+
+def job_config(home: Path) -> RunConfig:
+    """Return the config that the host's or the guest's command gives the job of the lab which is logged in."""
+    return _host_config() if home.name == HOST else _guest_config(site_folder(home))
 
 
 def _host_config() -> RunConfig:

@@ -260,6 +260,6 @@ def test_thin_decisions_are_verified_and_their_vote_file_opens(capsys) -> None:
     assert [one.decision for one in vote.view_changes] == [proven[0].decision, proven[2].decision]
 
 
-@pytest.mark.parametrize("level", [10, 11, 12, 13, 14, 15, 16])
+@pytest.mark.parametrize("level", [10, 11, 12, 13, 14, 15, 16, 17])
 def test_a_stored_run_can_come_back_at_its_level(level: int) -> None:
     assert speaks(NEWEST_LEVEL, level)

@@ -19,11 +19,13 @@ from tests.releases.labs import STOPPED_AFTER, job_spec, log_in
 from tests.sharding.support.ranks import end_rank
 
 
-def restored_engine(spec: ParticipantSpec, commit: int, rank: int = 0, rendezvous: str = "") -> StageEngine:
+def restored_engine(
+    spec: ParticipantSpec, commit: int, rank: int = 0, rendezvous: str = "", timeline: int = 0
+) -> StageEngine:
     """Return an engine into which a shard has loaded a snapshot."""
     engine = StageEngine(EngineSpec(**Sections.taken_from(spec), stage=spec.stage, rank=rank, rendezvous=rendezvous))
     shard = Shard(spec, rank, engine)
-    load = LoadSnapshot(0, commit)
+    load = LoadSnapshot(timeline, commit)
     if shard.execute(load) is None:
         shard.finish(load)
     return engine
