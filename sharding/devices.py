@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Literal
 
+from sharding.local_config import LocalConfig
+
 BF16_CAPABILITY = (8, 0)
 """Older cards have no tensor cores for bf16, and emulate it."""
 NO_DIRECT_TRANSFERS = "NCCL_P2P_DISABLE"
@@ -59,6 +61,16 @@ def describe_devices(devices: Iterable[Device]) -> str:
     listed = list(devices)
     names = (name if count == 1 else f"{count} x {name}" for name, count in Counter(d.name for d in listed).items())
     return f"{' + '.join(names)}, {listed[0].compute_type}" if listed else ""
+
+
+def describe_ranks(local: LocalConfig, compute_type: str) -> str:
+    """Return how a participant uses its devices, as `tensor parallel 2, data parallel 1, ZeRO 1`."""
+    local = local.for_device()
+    parts = [f"tensor parallel {local.tensor_parallel}", f"data parallel {local.data_parallel}"]
+    parts.append(f"ZeRO {local.zero_stage_with(compute_type)}")
+    if local.offload != "none":
+        parts.append(f"offload to {local.offload}")
+    return ", ".join(parts)
 
 
 def is_wsl() -> bool:

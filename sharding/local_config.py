@@ -133,6 +133,10 @@ class LocalConfig:
             return "bf16" if has_bf16 else "fp32"
         return model_type if self.dtype == "model" else self.dtype
 
+    def zero_stage_with(self, compute_type: str) -> int:
+        """Return the ZeRO stage that takes effect. Below 2, DeepSpeed's optimizers for bf16 keep whole gradients."""
+        return max(2, self.zero_stage) if compute_type == "bf16" else self.zero_stage
+
     @property
     def tensor_weights(self) -> tuple[float, ...]:
         """Share of each tensor parallel rank."""

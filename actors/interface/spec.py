@@ -106,6 +106,8 @@ class ParticipantSpec(ParticipantSections):
     """Peer id and stage of the participants that an invitation names; empty without one."""
     held_before: tuple[Holding, ...] = ()
     """What was held in the runs that this one resumes."""
+    profile_steps: tuple[int, ...] = ()
+    """`telemetry.profile_steps`."""
 
     profile = Alias[str]("mesh.profile")
     relay_mbps = Alias[float]("mesh.relay_mbps")

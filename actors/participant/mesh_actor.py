@@ -18,6 +18,7 @@ import ray
 from actors.interface.errors import DiedAtStartError
 from actors.interface.site import OnSignal
 from actors.interface.spec import step_setup
+from actors.shards.actor_log import describe_stage, keep_logging
 from actors.shards.blocked_signals import unblock_signals
 from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import FreeMemory, free_memory
@@ -73,6 +74,14 @@ class MeshActor:
         self._idle = IdleWorker()
         begin = self._process.come_back if self._is_restarted else self._process.end_unless_started
         asyncio.run_coroutine_threadsafe(begin(), self._loop)
+        keep_logging(self._process.describe)
+
+    def __repr__(self) -> str:
+        """Ray's dashboard shows it, and reads it only once. The actor's log follows a change of stage."""
+        stage = self._spec.stage
+        place = f"began in {describe_stage(stage)}" if stage.assigned else "newcomer, whose stage is in its log"
+        ranks = self._spec.local.world_size
+        return f"{place}, {'rank 0' if ranks == 1 else f'ranks 0-{ranks - 1}'}"
 
     def _listen_for_signals(self) -> None:
         """Leave the run at SIGTERM, which a machine sends before it shuts down.
@@ -256,6 +265,18 @@ class MeshActor:
     def spec(self) -> ParticipantSpec:
         """Return what this participant was created with, for a driver that takes the place of its first one."""
         return self._spec
+
+    def traces(self) -> list[str]:
+        """Return the names of the profiler's traces that wait for the driver."""
+        return self._process.traces.names()
+
+    def read_trace(self, name: str, offset: int) -> bytes:
+        """Return a chunk of a trace; nothing at its end."""
+        return self._process.traces.read(name, offset)
+
+    def delete_trace(self, name: str) -> None:
+        """Delete a trace that the driver has stored."""
+        self._process.traces.delete(name)
 
     def written_decisions(self, after: int) -> Sequence[ProvenDecision]:
         """See `ReportSinkOpener.written_decisions`."""

@@ -45,10 +45,12 @@ from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
+from actors.shards.actor_log import describe_stage
 from actors.shards.memory_fit import free_memory, stage_capacity
 from actors.shards.processors import shared_device
 from actors.shards.ray_group import RayShardGroup, ShardRoom
 from actors.shards.shared_tensors import SharedTensors
+from actors.shards.trace_files import TraceFiles
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.level_order import LevelOrder
@@ -105,6 +107,7 @@ class ParticipantProcess:
     ) -> None:
         self._folder = ParticipantFolder(spec)
         self._spec = dataclasses.replace(spec, folder=str(self._folder.path))
+        self.traces = TraceFiles(self._spec.folder)
         self._end_process = end_process
         self._restart_process = restart_process
         self._log = EventLog(spec.name)
@@ -371,6 +374,7 @@ class ParticipantProcess:
             await asyncio.sleep(SLOW_CHECK_S if is_watched else CHECK_INTERVAL_S)
             if self._driver_is_gone:
                 await self._write_report(reporter, runtime)
+        await self.traces.wait_until_fetched()
         try:
             await runtime.close()
         except Exception:
@@ -416,6 +420,17 @@ class ParticipantProcess:
         if not self.poll(era, step, event, slot).has_news:
             await self._log.next_entry(NEWS_WAIT_S)
         return self.poll(era, step, event, slot), None if self._runtime is None else self.status()
+
+    def describe(self) -> str:
+        """Return its present stage and step, for Ray's dashboard. Any thread may call it."""
+        runtime = self._runtime
+        protocol = None if runtime is None else runtime.protocol
+        if runtime is None or protocol is None:
+            return f"{describe_stage(self._spec.stage)}, starting"
+        stage = describe_stage(runtime.shards.stage)
+        if self._spec.serve.only or not protocol.started:
+            return stage
+        return f"{stage}, step {protocol.step + 1}"
 
     def address(self) -> str:
         """Return host:port; empty before it listens."""

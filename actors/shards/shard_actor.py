@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import time
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -23,6 +23,7 @@ from actors.interface.serving_setup import kept_channels
 from actors.serving.config import PublishedCheckpoint
 from actors.serving.draft_models import draft_source, has_room
 from actors.shards import direct_channel
+from actors.shards.actor_log import describe_rank, describe_stage, keep_logging
 from actors.shards.blocked_signals import unblock_signals
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
@@ -33,8 +34,9 @@ from actors.shards.processors import SPINS, serving_threads
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart
+from actors.shards.step_tracer import StepTracer
 from actors.shards.storage.part_saver import load_published
-from actors.steps.core.effects import ApplyUpdate, ExportGradient, Recompute
+from actors.steps.core.effects import ApplyUpdate, ExportGradient, InnerStep, Recompute
 from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
@@ -110,6 +112,14 @@ class ShardActor:
         self._vectors = MappedVectors()
         self._code_buffers = MappedVectors()
         self._idle = IdleWorker(nap_s=2.0)  # its work comes over a socket, and ends a nap at once
+        self._tracer = StepTracer(spec, rank)
+        self._step: int | None = None
+        """The step of its newest work, counted from 0."""
+        keep_logging(lambda: repr(self) if self._step is None else f"{self!r}, step {self._step + 1}")
+
+    def __repr__(self) -> str:
+        """Ray's dashboard shows it. It stays true, since a participant that moves gets new shards."""
+        return f"{describe_stage(self._spec.stage)}, {describe_rank(self._rank, self._spec.local)}"
 
     def build(self) -> BuiltStage:
         """Build the stage; return what this rank holds."""
@@ -187,6 +197,11 @@ class ShardActor:
     def run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         """Run a job on this rank's slice of a microbatch."""
         self._idle.wake()
+        self._step = job.step
+        with self._tracer.during(job.step, f"{job.kind}, microbatch {job.index}"):
+            return self._run(job, tensors)
+
+    def _run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         began = time.perf_counter()
         codec_s = self._stopwatch.seconds[Activity.CODEC]
         with self._explaining_memory(in_pass=True), self._stopwatch.during(ACTIVITIES[job.kind]):
@@ -254,7 +269,7 @@ class ShardActor:
         self._idle.wake()
         if isinstance(operation, Recompute):
             return self._recompute(operation)
-        with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
+        with self._as_part_of_step(operation), self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
             if part is None:
                 if isinstance(operation, ExportGradient):
                     self._vectors.keep_only()
@@ -265,6 +280,14 @@ class ShardActor:
                 answer = self._export(cast(ExportGradient, operation), part, room)
         self._idle.wake()  # however long that took, a Ray call of `hashed` or `finish` may follow
         return answer
+
+    def _as_part_of_step(self, operation: Operation) -> AbstractContextManager[None]:
+        """Note the step to which an operation belongs, if it has one."""
+        if not isinstance(operation, ExportGradient | InnerStep | ApplyUpdate):
+            return nullcontext()
+        self._step = operation.step
+        is_update = not isinstance(operation, ExportGradient)
+        return self._tracer.during(operation.step, "update" if is_update else "export gradient", ends_step=is_update)
 
     def _export(self, request: ExportGradient, part: SharedPart, room: SharedPart | None) -> GradientExported:
         """The answer's arrays are empty, since the control process has their memory."""

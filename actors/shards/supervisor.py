@@ -41,9 +41,9 @@ from actors.transport.wire.values import Array
 from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from sharding.codecs.formats import token_dtype
-from sharding.devices import Device, DeviceMemoryError, PassMemoryError, describe_devices
+from sharding.devices import Device, DeviceMemoryError, PassMemoryError, describe_devices, describe_ranks
 from sharding.generation.batch import Batch, Computed
-from sharding.plan.partition import trained_parameters
+from sharding.plan.partition import StageSpec, trained_parameters
 
 log = logging.getLogger("tessera.shards")
 BUILD_DELAYS_S = (0.0, 0.0, 1.0, 5.0, 30.0)
@@ -199,6 +199,11 @@ class ShardSupervisor:
         if before is not None and before.is_failing and self._data_ok:
             self._tell(events.TokensReadable())
 
+    @property
+    def stage(self) -> StageSpec:
+        """The stage that the shards serve now."""
+        return self._spec.stage
+
     # Groups
 
     def start(self) -> None:
@@ -248,10 +253,17 @@ class ShardSupervisor:
                     built.state_length,
                     prepared.initial,
                     prepared.fetched,
-                    describe_devices(built.devices),
+                    self._describe(built.devices),
                     reads_tokens=self._reader is not None,
                 )
             )
+
+    def _describe(self, devices: tuple[Device, ...]) -> str:
+        """Return the devices and their type. Several of them also say how they split the work."""
+        text = describe_devices(devices)
+        if len(devices) > 1 and not self._spec.serve.only:
+            return f"{text}, {describe_ranks(self._spec.local, devices[0].compute_type)}"
+        return text
 
     def _name_devices(self, devices: tuple[Device, ...]) -> None:
         """Tell the user what the shards compute on, and whether another type would be faster."""
@@ -261,7 +273,7 @@ class ShardSupervisor:
         is_bf16 = devices[0].compute_type == "bf16"
         could_be_faster = not is_bf16 and self._spec.local.dtype == "model" and all(one.has_bf16 for one in devices)
         advice = "local.dtype=auto would use its tensor cores" if could_be_faster else ""
-        self._add_event(DevicesChosen(name, describe_devices(devices), advice))
+        self._add_event(DevicesChosen(name, self._describe(devices), advice))
         old = next((one for one in devices if one.capability and not one.has_bf16), None)
         if is_bf16 and old is not None:
             self._add_event(Bf16Emulated(name, old.name))
@@ -351,7 +363,7 @@ class ShardSupervisor:
                 result = await running
             if group is self._group:
                 if result.notice and self._built is not None:
-                    devices = describe_devices(self._built.devices)
+                    devices = self._describe(self._built.devices)
                     self._add_event(DevicesChosen(self._spec.name, devices, result.notice))
                 self._profiler.computed(job, result)
                 lines = self._profiler.line_seconds()

@@ -70,5 +70,9 @@ class TelemetryConfig:
     """Steps until the next evaluation is due."""
     eval_limit: Annotated[int, Interval(ge=0, le=1_000_000_000)] = field(default=0, kw_only=True)
     """Examples of each task, or windows of each file, that it scores. 0: all."""
+    profile_steps: list[Annotated[int, Interval(ge=1, le=2_000_000_000)]] = field(
+        default_factory=list, hash=False, kw_only=True
+    )
+    """Steps, counted from 1, of which every rank records a torch.profiler trace into the report's folder."""
     folder_suffix: str = ""
     """Follows the run id in the name of the report's folder. A club gives one to each run after its first."""

@@ -93,9 +93,7 @@ def deepspeed_config(local: LocalConfig, dtype: str, parameters: int = 0) -> dic
         dtype: that the shard computes with, fp32 or bf16.
         parameters: not used.
     """
-    # At lower stages, DeepSpeed has other optimizers for bf16, with buffers for whole gradients.
-    stage = max(2, local.zero_stage) if dtype == "bf16" else local.zero_stage
-    zero: dict[str, Any] = {"stage": stage, "reduce_bucket_size": BUCKET_SIZE}
+    zero: dict[str, Any] = {"stage": local.zero_stage_with(dtype), "reduce_bucket_size": BUCKET_SIZE}
     if local.zero_stage == 3:
         zero["stage3_param_persistence_threshold"] = 0
         zero["stage3_prefetch_bucket_size"] = PREFETCH_SIZE

@@ -90,10 +90,10 @@ def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Clus
     assert found["free"] == [0.0, 0.0, 0.0]
 
     status = [*FORKED, "-m", "orchestrator", "status", "gpus", "--address", gpus.address]
-    assert "on 2 x CPU, fp32: " in subprocess.run(status, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    assert "on 2 x CPU, fp32, " in subprocess.run(status, cwd=ROOT, check=True, capture_output=True, text=True).stdout
     report = gpus.output / "gpus" / "report.json"
     wait_for(
-        lambda: report.exists() and '"2 x CPU, fp32"' in json.dumps(json.loads(report.read_text())["participants"]),
+        lambda: report.exists() and '"2 x CPU, fp32, ' in json.dumps(json.loads(report.read_text())["participants"]),
         "the report",
         of=process,
     )

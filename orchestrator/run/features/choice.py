@@ -23,8 +23,10 @@ from orchestrator.run.features.earlier_cuts import EarlierCuts
 from orchestrator.run.features.evaluations import ScheduledEvaluations, evaluation_job
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.features.missed_records import MissedRecords
+from orchestrator.run.features.profiler_traces import ProfilerTraces
 from orchestrator.run.participants.report import continues_report
 from orchestrator.run.participants.voter_removal import removal_by_setting
+from orchestrator.run.preparation.layout_summary import layout_lines
 
 
 def features_of(context: DriverContext) -> Iterator[Feature]:
@@ -38,6 +40,10 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     if context.has_attached:  # first, since other features begin at the report's newest step
         yield CatchingUp(context)
     yield StaysInFolder(context)
+    if site.starts_all and site.trains:
+        yield LayoutSummary(context)
+    if config.telemetry.profile_steps and site.trains:
+        yield ProfilerTraces(context)
     yield VoterRemoval(context)
     if config.layout.reserved_stages and site.founds and site.trains:
         from orchestrator.run.features.door import DoorAndPage
@@ -83,6 +89,16 @@ class StaysInFolder(Feature):
     def status(self, status: MeshStatus) -> None:
         """Any node that starts a participant may have replaced it."""
         self._folder.restore()
+
+
+class LayoutSummary(Feature):
+    """Confirms how the run is split."""
+
+    def opened(self) -> contextlib.AbstractContextManager[object]:
+        """Print that before Ray is asked for anything."""
+        for line in layout_lines(self.context.config):
+            self.context.notify(line)
+        return super().opened()
 
 
 class VoterRemoval(Feature):

@@ -149,6 +149,7 @@ def participant_spec(
             FirstSample(config.checkpoint.first_commit, config.checkpoint.first_sample, config.checkpoint.held_out),
         ),
         needs=needs,
+        profile_steps=tuple(config.telemetry.profile_steps),
         config_text=as_yaml(config),
         shareable_config_text=as_yaml(config, for_sharing=True),
     )

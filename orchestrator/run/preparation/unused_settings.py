@@ -51,7 +51,9 @@ def unused_by_command(command: str, config: RunConfig, *, starts_cluster: bool) 
     """Yield each given setting that a command has no use for. `starts_cluster`: it starts Ray itself."""
     if command == "reference":
         reason = "`tessera reference` trains in one process, without participants"
-        yield from _unused(config, reason, "faults", "churn", "consensus.liars", "checkpoint.url")
+        yield from _unused(
+            config, reason, "faults", "churn", "consensus.liars", "checkpoint.url", "telemetry.profile_steps"
+        )
     elif not starts_cluster:
         reason = "the run uses a Ray cluster that is there already"
         yield from _unused(config, reason, "ray.dashboard", "ray.object_store_mb")

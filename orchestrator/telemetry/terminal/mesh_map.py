@@ -16,6 +16,7 @@ from actors.run_events.liars import too_few_voters
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.faults.suspensions import suspensions_in
 from orchestrator.output.files import plain
+from orchestrator.telemetry.format.layout import describe_boundaries
 from orchestrator.telemetry.format.states import empty_stages, group_name, look_of, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
 from orchestrator.telemetry.incidents.waiting import OF_ABSENCE, only_way, waiting_for
@@ -125,6 +126,9 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
     parts += [*_copies(status), *device_lines(status)]
     if is_plain:
         return Group(*parts, Text("--verbose adds the connections, the speed of each part and the last events.", "dim"))
+    if status.codec is not None and status.stages and status.total_steps:
+        codec = describe_boundaries(status.codec, status.stages)
+        parts.append(Text("codec between stages: ", "dim").append(codec, "default"))
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:
         names = ", ".join(shorten(name, 40) for name in other)
