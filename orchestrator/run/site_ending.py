@@ -14,7 +14,8 @@ from actors.interface.site import OnSignal
 from actors.steps.member.interruption import PASSES_S
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.standard_streams import can_ask, finish_output
-from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
+from orchestrator.run.checkpoints.final_checkpoint import has_store, show_checkpoint
+from orchestrator.run.checkpoints.stopped_job import name_checkpoint_later
 from orchestrator.run.cluster.connection import is_cluster_gone
 from orchestrator.run.ending.errors import StopRequestedError, TerminatedError
 from orchestrator.run.ending.interrupts import ignore_sigterm
@@ -102,8 +103,7 @@ class SiteEnding:
         has_stopped = wait_for_stop(config, self._has_ended, limit_s, self._console)
         if not has_stopped and self._is_job and config.checkpoint.url:
             self._telemetry.finish("stopped", "the job was stopped")
-            self._notify("The participants go on writing it, and end by themselves.")
-            self._exit(EXIT_CODES["stopped"])
+            self._exit(EXIT_CODES["stopped"], is_saving=has_store(config, self._telemetry.events()))
 
     def _has_ended(self) -> bool:
         if is_cluster_gone():
@@ -155,11 +155,15 @@ class SiteEnding:
             self._notify(line)
         self._exit(0)
 
-    def _exit(self, code: int) -> None:
+    def _exit(self, code: int, *, is_saving: bool = False) -> None:
         """End this process without any cleanup: the participants and their Ray cluster need no driver."""
         for feature in self._features:
             feature.detach(run_continues=code == 0)
-        show_checkpoint(self._config, self._telemetry.events(), finished=False, console=self._console, continues=True)
+        if is_saving:
+            name_checkpoint_later(self._config, self._telemetry.last_commit, self._console)
+        else:
+            events = self._telemetry.events()
+            show_checkpoint(self._config, events, finished=False, console=self._console, continues=True)
         finish_output(self._console)
         os._exit(code)
 
