@@ -7,6 +7,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 from actors.interface.config import MeshConfig
+from checkpoint.config import CheckpointConfig
 from sharding.config import LayoutConfig
 from sharding.train_config import LostStagePolicy, TrainConfig
 
@@ -90,3 +91,8 @@ class Site:
     def ends_run(self, *, failed: bool) -> bool:
         """Whether the run ends for all with this site's driver. If one of several sites fails, the others go on."""
         return self.on_signal is OnSignal.STOP_RUN and (self.starts_all or not failed)
+
+
+def has_one_owner(site: Site, layout: LayoutConfig, checkpoint: CheckpointConfig) -> bool:
+    """Whether a run begins on one user's machines alone, who need not hear who else could read its model."""
+    return site.starts_all and not layout.reserved_stages and not checkpoint.is_sealed

@@ -286,3 +286,5 @@ class MeshStatus:
     """How many liars the committed view tolerates: none if it has too few voters for `liars`."""
     awaited: AwaitedStatus | None = None
     """What the leader of a paused club of labs waits for."""
+    has_one_owner: bool = False
+    """Whether all participants are those of the user who has started the run, and nothing is sealed."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Protocol
 
+from actors.interface.site import has_one_owner
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import (
     AwaitedStatus,
@@ -143,6 +144,8 @@ def describe_run(
         revoked=tuple(core.revoked) if spec.layout.reserved_stages else (),
         round_work=_round_work(runtime.log.records) if spec.layout.reserved_stages else {},
         awaited=_awaited(protocol) if protocol else None,
+        has_one_owner=has_one_owner(spec.site, spec.layout, spec.checkpoint)
+        and not any(record.ticket for record in core.records.values()),
     )
 
 

@@ -86,7 +86,7 @@ class VotersRemoved(RunEvent):
     voters: tuple[str, ...]
     """The names of the removed voters."""
     remaining: int
-    template = "the run's owner has removed the votes of {voters}; {remaining} voters remain"
+    template = "the run no longer waits for {voters}; {remaining} participants remain"
 
 
 @event("refused", Severity.WARNING)
@@ -94,7 +94,7 @@ class RemovalRefused(RunEvent):
     """A request to remove voters has no effect."""
 
     reason: str
-    template = "a request to remove voters is refused: {reason}"
+    template = "a request to remove lost participants is refused: {reason}"
 
 
 @event("refused", Severity.WARNING)

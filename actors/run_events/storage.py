@@ -54,7 +54,7 @@ class AcceptorStateNotSaved(RunEvent):
 
     participant: str
     reason: str
-    template = "{participant} does not vote until it can save its votes: {reason}. Free disk space there"
+    template = "{participant} cannot agree to a step until it can save its decisions: {reason}. Free disk space there"
 
 
 @event("disk")
@@ -62,7 +62,7 @@ class AcceptorStateSaved(RunEvent):
     """The disk takes the acceptor state again."""
 
     participant: str
-    template = "{participant} can save its votes, and votes again"
+    template = "{participant} can save its decisions again"
 
 
 @event("disk")
@@ -71,7 +71,7 @@ class AcceptorStateNotDeleted(RunEvent):
 
     participant: str
     reason: str
-    template = "{participant} has left the run but cannot delete its vote: {reason}"
+    template = "{participant} has left the run but cannot delete its saved decisions: {reason}"
 
 
 @event("disk", Severity.WARNING)
@@ -80,7 +80,7 @@ class AcceptorStateLost(RunEvent):
 
     participant: str
     reason: str
-    template = "{participant} has lost its vote and joins the run as a new voter: {reason}"
+    template = "{participant} has lost its saved decisions, and joins the run again: {reason}"
 
 
 @event("disk")

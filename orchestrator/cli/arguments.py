@@ -39,6 +39,7 @@ MODULES = (
 )
 DESCRIPTION = "Train a language model across machines with ordinary network connections. No machine holds all of it."
 EPILOG = """examples:
+  tessera train --config my-runs/cluster.yaml        train on your Ray cluster
   tessera quickstart                                 see it work
   tessera init                                       write configs into my-runs/
   tessera host --config my-runs/club.yaml            fine-tune with friends

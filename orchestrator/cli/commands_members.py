@@ -253,7 +253,7 @@ def _add_pause_and_resume(commands: Subcommands) -> None:
         (
             "resume",
             _resume,
-            "Let this machine work again after `tessera pause`. It does not continue a stopped run.",
+            "Undo `tessera pause`. To continue a stopped training, repeat the command that started it.",
         ),
     ):
         command = add_command(commands, name, handler, text, f"tessera {name}")

@@ -8,6 +8,7 @@ import textwrap
 from collections.abc import Iterator
 
 GROUPS = {
+    "To train on a Ray cluster": ("train", "status", "export", "stop", "checkpoints"),
     "For a first look": ("quickstart", "open-demo"),
     "For whoever prepares a training run": (
         "init",
@@ -19,11 +20,10 @@ GROUPS = {
         "simulate",
         "reference",
     ),
-    "For the owner, who starts a run": ("host", "ticket", "relay", "stop", "train", "slurm", "invite"),
+    "For the owner of a run across sites": ("host", "ticket", "relay", "slurm", "invite"),
     "For everybody who takes part": (
         "join",
         "doctor",
-        "status",
         "pause",
         "resume",
         "leave",
@@ -35,7 +35,7 @@ GROUPS = {
         "completion",
     ),
     "For the owner of a long run": ("set", "renew", "revoke", "delegate", "remove-voters", "pardon", "upgrade"),
-    "For those who use the model": ("chat", "generate", "versions", "serve", "keys", "eval", "export", "checkpoints"),
+    "For those who use the model": ("chat", "generate", "versions", "serve", "keys", "eval"),
     "For those who check or pay for the work": ("verify", "shares"),
 }
 _PAGE_HEAD = """# Commands

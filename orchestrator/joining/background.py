@@ -221,7 +221,8 @@ def pause(run_id: str, console: Console, *, resume: bool) -> int:
     """
     folders = own_folders(run_id)
     if not folders:
-        raise ConfigError(f"This machine has not joined {f'run {run_id}' if run_id else 'any run'}.")
+        hint = " To continue a stopped training, repeat the command that started it." if resume else ""
+        raise ConfigError(f"This machine has not joined {f'run {run_id}' if run_id else 'any run'}.{hint}")
     for folder in folders:
         if resume:
             (folder / PAUSE).unlink(missing_ok=True)

@@ -24,7 +24,7 @@ from actors.interface.errors import (
     is_explained,
     reason,
 )
-from actors.interface.site import OnSignal
+from actors.interface.site import OnSignal, has_one_owner
 from actors.interface.status import MeshStatus
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
@@ -165,7 +165,7 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
         if kind.refuses_finished_run:
             check_not_finished(config, folder)
         check_report_folder(folder)
-        if config.site.chooses_start:
+        if config.site.chooses_start and not has_one_owner(config.site, config.layout, start.checkpoint):
             say(readers(start.checkpoint))
         delete_dead_runs(earlier)
         with _library_log(folder, console) as terminal:

@@ -512,7 +512,7 @@ class StepContext:
             if peer in self.view.removed:
                 continue
             if self._has_restarted(member):
-                lost[peer] = "restarted, and has lost the memory of its vote"
+                lost[peer] = "restarted, and has lost its saved decisions"
             elif peer not in self.peers.reachable:
                 lost[peer] = "cannot be reached"
         return lost
@@ -530,7 +530,7 @@ class StepContext:
             names.setdefault(why, []).append(self.name(peer))
         reasons = "; ".join(f"{', '.join(sorted(group))} {why}" for why, group in names.items())
         here = self.view.voters - len(lost)
-        return f"{here} of {self.view.voters} votes can be had, and {self.view.quorum} must agree ({reasons})"
+        return f"{here} of {self.view.voters} participants are here, and {self.view.quorum} must agree ({reasons})"
 
     def named(self, peer: str) -> str:
         """Return name and stage of a peer, for messages."""

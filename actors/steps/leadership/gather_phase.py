@@ -88,7 +88,7 @@ class GatherPhase(Phase):
         following = self._gathered(late=True)
         if following is self.name:
             view = self._context.view
-            detail = f"only {self._promises} of {len(view.voting)} {'voters' if view.committee else 'members'} answer"
+            detail = f"only {self._promises} of {len(view.voting)} members answer"
             self._slot.pause(PauseReason.TOO_FEW_PROMISES, detail, silent=view.number == 0)
             if self._context.now >= self._yields_at:
                 self._context.paxos.allow_successors()

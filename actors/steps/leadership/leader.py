@@ -399,7 +399,7 @@ class Leader(Part):
         if slot.paused is not None and context.has_quorum:
             slot.lost_stage.tell_awaited(slot.member_reports, self.admission_queue)
         if steps_down:
-            why = "too few voters endorse its proposal" if slot.is_refused else self.why_paused
+            why = "too few participants endorse its proposal" if slot.is_refused else self.why_paused
             context.notify(LeaderSteppedDown(context.me.name, context.step, why or context.why_no_quorum()))
             self.stop()
             self.stepped_down_at = context.now

@@ -195,7 +195,7 @@ class RunStop(Part):
         elif timeouts > limit:
             self._end(f"it was not complete within {limit * setup.min_timeout_s:.0f} s")
         elif timeouts > 1 and not (context.peers.stopping and (context.paxos.is_admitted or not setup.host_may_stop)):
-            self._end("too few voters were asked to stop the run")
+            self._end("too few participants were asked to stop the run")
         else:
             self._announce()
             ends_round = context.plan.losses and context.now < context.times.round_ends_by

@@ -18,6 +18,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, DiedAtStartError, reason
+from actors.interface.site import has_one_owner
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.mesh_actor import MeshActor
@@ -157,7 +158,8 @@ def launch(
             genesis = genesis_of(config, members, *read_founding(config, members))
             certificates = [(b"", b"")] * len(specs)  # they are in the invitation
         here = {peer: spec.stage.index for spec, (peer, _, _) in zip(specs, opened, strict=True)}
-        if note := site_note(config, before, here):
+        note = site_note(config, before, here)
+        if note and not has_one_owner(config.site, config.layout, config.checkpoint):
             tell(note)
         announce(config, genesis)
         calls = [actor.listen.remote(*pair) for actor, pair in zip(actors, certificates, strict=True)]

@@ -63,7 +63,7 @@ def _needs(status: MeshStatus) -> list[tuple[str, str]]:
     lost = sorted(vote.name for vote in status.votes if vote.lost and vote.name in status.away.keys() - named)
     lacking = status.quorum - (len(status.votes) - len(lost))
     if lost and lacking > 0:
-        needs.append((f"{f'{lacking} of ' * (lacking < len(lost))}{names(lost)}", "to vote"))
+        needs.append((f"{f'{lacking} of ' * (lacking < len(lost))}{names(lost)}", "for a majority"))
     return needs
 
 

@@ -28,6 +28,8 @@ PREFERENCES = {
     "accuracy": ("The fraction of pairs with a positive margin.", "{:.0%}"),
 }
 """The explanation and the format of each figure of a preference-tuning run."""
+OF_CLUBS = ("shares", "share_mb", "trustees", "threshold", "trustee_timeout_s", "admission")
+"""Sections and settings that have no effect in a run with one owner."""
 MAX_DEVICE_KINDS = 8
 MAX_INCIDENTS = 500
 MAX_FIGURES = 500
@@ -313,7 +315,7 @@ def _details(report: Mapping[str, Any]) -> Markup:
         for m in report["participants"]
     )
     blocks = [
-        block("Configuration", json.dumps(report["config"], indent=2, ensure_ascii=False)),
+        block("Configuration", json.dumps(_shown_settings(report["config"]), indent=2, ensure_ascii=False)),
         block("Versions", "\n".join(f"{name:<14} {value or '–'}" for name, value in report["versions"].items())),
     ]
     if report["command"]:
@@ -326,3 +328,17 @@ def _details(report: Mapping[str, Any]) -> Markup:
 def _footer(report: Mapping[str, Any]) -> Markup:
     version = report["versions"].get("tessera") or ""
     return tag("footer", f"Tessera {version} · {report['schema']} · data: report.json")
+
+
+def _shown_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the settings of clubs in a run that has one owner. report.json has all of them."""
+    mesh = config.get("mesh", {})
+    is_sealed = config.get("checkpoint", {}).get("trustees")
+    if mesh.get("invitation_dir") or is_sealed or config.get("layout", {}).get("reserved_stages"):
+        return dict(config)
+    hidden = OF_CLUBS if mesh.get("remove_voters_after_s") else (*OF_CLUBS, "remove_voters_after_s")
+    shown = {name: value for name, value in config.items() if name not in hidden}
+    for name, section in shown.items():
+        if isinstance(section, Mapping):
+            shown[name] = {key: value for key, value in section.items() if key not in hidden}
+    return shown

@@ -202,10 +202,10 @@ def _share(report: Mapping[str, Any]) -> Markup | None:
     more = f"of {count(whole)} parameters" if whole else ""
     most = report.get("max_group_share")
     if most is None:
-        return _tile("Largest model share", share(largest), "", more)
+        return _tile("Largest stage", share(largest), "", more)
     who = group_name(str(report.get("max_share_group")), (member["name"] for member in report["participants"]))
     if most > 1 - 1e-6:  # a site that has started all stages, as in a simulation, says nothing about the split
-        return _tile("Largest share of a participant", share(largest), "", f"all stages ran at {shorten(who, 40)}")
+        return _tile("Largest stage", share(largest), "", f"all stages ran at {shorten(who, 40)}")
     return _tile("Largest model share", share(most), "", f"ever, by {shorten(who, 40)}; one stage is {share(largest)}")
 
 

@@ -34,7 +34,7 @@ ACTIVITIES = {
     "codec": "codec",
     "other": "exports, hashes, snapshots",
     "link": "waiting for a line",
-    "peers": "waiting for averaging and votes",
+    "peers": "waiting for averaging and agreement",
     "idle": "no microbatch",
 }
 """Names in `profile.time` of report.json -> what people read. The CSS classes are `time-` and the name."""

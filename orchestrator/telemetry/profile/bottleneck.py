@@ -203,7 +203,9 @@ def _waiting(workers: Mapping[str, StepProfile], highest: float) -> Bottleneck:
     peers, idle = (sum(getattr(one, what) for one in workers.values()) / seconds for what in ("peers", "idle"))
     nothing = f"No shard and no line is busy for more than {_percent(highest)} of the time"
     if peers > idle:
-        sentence = f"Bottleneck: averaging and voting, for which shards wait {_percent(peers)} of the time. {nothing}; "
+        sentence = (
+            f"Bottleneck: averaging and agreement, for which shards wait {_percent(peers)} of the time. {nothing}; "
+        )
         sentence += "a higher averaging.interval or train.num_microbatches would make them rarer"
         return Bottleneck(Limit.AGREEMENT, (), None, peers, sentence)
     sentence = f"Bottleneck: latency. {nothing}; more microbatches in flight (train.max_in_flight) or in a step "

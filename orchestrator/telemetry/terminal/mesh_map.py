@@ -112,17 +112,10 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
         waits = _first([f"{name} waits {share(wait)}" for name, wait in status.processor_waits.items()])
         parts.append(Text(f"SHORT OF PROCESSORS: {waits} of the time for one", "bold yellow"))
     parts += [Text(), _participants(status), *_unfilled(status)]
-    if (most := status.largest_share) is not None:
-        who = group_name(most.group, [*(member.name for member in status.participants), *status.away])
-        line = f"largest share ever held: {share(most.share)} by {shorten(who, 60)} (limit {share(most.limit)})"
-        parts.append(Text(line, "dim" if is_within(most.share, most.limit) else "yellow"))
-    if status.fewest_people:
-        parts.append(Text(f"fewest people who together have held every layer: {status.fewest_people}", "dim"))
+    if not status.has_one_owner:
+        parts += _holdings(status, is_plain=is_plain)
     if warning := only_way(status):
         parts.append(Text(shorten(warning, 400), "yellow"))
-    if status.without_stand_in and not is_plain:
-        stages = _first([str(stage) for stage in status.without_stand_in])
-        parts.append(Text(f"because of the share limit, only a newcomer could take over stage {stages}", "dim"))
     parts += [*_copies(status), *device_lines(status)]
     if is_plain:
         return Group(*parts, Text("--verbose adds the connections, the speed of each part and the last events.", "dim"))
@@ -148,6 +141,21 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
     if status.events:
         parts += [Text(), *_events(status)]
     return Group(*parts)
+
+
+def _holdings(status: MeshStatus, *, is_plain: bool) -> list[Text]:
+    """Return the lines about who has held how much of the model."""
+    lines = []
+    if (most := status.largest_share) is not None:
+        who = group_name(most.group, [*(member.name for member in status.participants), *status.away])
+        line = f"largest share ever held: {share(most.share)} by {shorten(who, 60)} (limit {share(most.limit)})"
+        lines.append(Text(line, "dim" if is_within(most.share, most.limit) else "yellow"))
+    if status.fewest_people:
+        lines.append(Text(f"fewest people who together have held every layer: {status.fewest_people}", "dim"))
+    if status.without_stand_in and not is_plain:
+        stages = _first([str(stage) for stage in status.without_stand_in])
+        lines.append(Text(f"because of the share limit, only a newcomer could take over stage {stages}", "dim"))
+    return lines
 
 
 def _copies(status: MeshStatus) -> list[Text]:
@@ -201,7 +209,7 @@ def _participants(status: MeshStatus) -> Table:
     table.add_column("stage", justify="right", no_wrap=True)
     table.add_column("layers", no_wrap=True)
     table.add_column("", no_wrap=True, overflow="ellipsis", max_width=16)
-    for heading in ("share", "tokens/s"):
+    for heading in ("size", "tokens/s"):
         table.add_column(heading, justify="right", no_wrap=True)
     table.add_column("state", no_wrap=True)
     total = _layers(status)
@@ -238,13 +246,13 @@ def vote_lines(status: MeshStatus) -> list[Text]:
     if status.non_voters:
         members = len(status.votes) + len(status.non_voters)
         names = _first([vote.name for vote in status.votes], 16)
-        lines.append(Text(f"{len(status.votes)} of {members} members vote: ", "dim").append(names, "default"))
+        lines.append(Text(f"{len(status.votes)} of {members} members decide: ", "dim").append(names, "default"))
     if status.committed_view > 0 and status.tolerated_liars < status.liars:
         lines.append(Text(too_few_voters(status.liars, len(status.votes)), "bold yellow"))
     lost = [vote for vote in status.votes if vote.lost]
     if lost and status.committed_view > 0 and not status.hosted:
         names = _first([f"{vote.name} ({vote.lost})" for vote in lost], 9)
-        text = f"view {status.committed_view}: {len(lost)} of {len(status.votes)} voters are lost: "
+        text = f"view {status.committed_view}: {len(lost)} of {len(status.votes)} participants are lost: "
         lines.append(Text(text + names, "yellow"))
     return lines
 

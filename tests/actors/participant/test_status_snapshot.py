@@ -91,7 +91,7 @@ class Protocol:
     context: Context
     step: int = 7
     commit: int = 7
-    why_paused: str = "1 of 2 votes can be had"
+    why_paused: str = "1 of 2 participants are here"
     started: bool = False
     awaited_labs: None = None
 
@@ -139,7 +139,12 @@ def test_the_newest_twenty_events_are_shown(mesh: SmallMesh) -> None:
 def test_a_status_contains_the_step_and_the_votes(mesh: SmallMesh) -> None:
     protocol = Protocol(Context(CommittedView(4, VOTERS, removed=frozenset({"p2"}))))
     status = told(mesh.cores[0], protocol)
-    assert (status.step, status.commit, status.paused, status.committed_view) == (7, 7, "1 of 2 votes can be had", 4)
+    assert (status.step, status.commit, status.paused, status.committed_view) == (
+        7,
+        7,
+        "1 of 2 participants are here",
+        4,
+    )
     assert [(vote.name, vote.peer_id, vote.generation, vote.lost) for vote in status.votes] == [
         ("n0", "p0", 3, ""),
         ("n1", "p1", 4, "cannot be reached"),

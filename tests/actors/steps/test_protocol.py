@@ -74,7 +74,7 @@ def test_a_lost_quorum_is_the_first_reason_for_a_pause() -> None:
     desk.lose("b", gone=False)
     assert desk.core.why_paused == ""
     desk.lose("c", gone=False)
-    assert desk.core.why_paused.startswith("1 of 3 votes can be had") and desk.core.paused
+    assert desk.core.why_paused.startswith("1 of 3 participants are here") and desk.core.paused
     assert desk_of("b").core.why_paused == ""
 
 

@@ -166,7 +166,7 @@ def test_the_newest_generation_of_a_joiner_counts() -> None:
     """Whose vote is lost: of two that are left of three no more than one may be lost."""
     desk = desk_of("a")
     effects = desk.hear("b", join_of("b", 0, generation=2)) + desk.hear("c", join_of("c", 0, generation=3))
-    assert "1 of 3 votes can be had, and 2 must agree" in notes(effects, "paused")[0]
+    assert "1 of 3 participants are here, and 2 must agree" in notes(effects, "paused")[0]
     desk.hear("b", join_of("b", 0, generation=1))
     assert desk.core.context.peers.generations == {"b": 2, "c": 3}, "a late word of an earlier process changes nothing"
 

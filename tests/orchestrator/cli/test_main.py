@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import re
 import shlex
@@ -141,3 +142,9 @@ def test_train_refuses_to_emulate_slow_connections_unless_it_is_allowed(
 def test_the_reference_does_not_resume(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["reference", "checkpoint.resume=/kept"]) == 2
     assert "`tessera reference` trains from the beginning" in capsys.readouterr().err
+
+
+def test_the_help_begins_with_the_commands_of_a_run_on_ones_own_cluster(capsys):
+    with contextlib.suppress(SystemExit):
+        main(["--help"])
+    assert re.findall(r"^    ([a-z-]+) ", capsys.readouterr().out, re.MULTILINE)[:3] == ["train", "status", "export"]

@@ -103,7 +103,7 @@ def test_if_nothing_is_busy_the_run_waits_for_microbatches_or_for_agreement() ->
     assert "No shard and no line is busy for more than 30 % of the time" in one.sentence
     one = found(dict.fromkeys(STAGES, profile(peers=5.0)))
     assert (one.limit, one.share) == (Limit.AGREEMENT, 0.5)
-    assert "averaging and voting, for which shards wait 50 % of the time" in one.sentence
+    assert "averaging and agreement, for which shards wait 50 % of the time" in one.sentence
 
 
 def test_spares_and_participants_without_a_stage_limit_nothing() -> None:

@@ -24,7 +24,7 @@ def test_a_paused_run_shows_the_reason_and_the_lost_voters() -> None:
     console.print(render_status(paused))
     text = console.export_text()
     assert "PAUSED: 1 of 2 voters are reachable" in text
-    assert "view 3: 1 of 2 voters are lost: ben (cannot be reached)" in text
+    assert "view 3: 1 of 2 participants are lost: ben (cannot be reached)" in text
     console.file.close()
 
 

@@ -56,7 +56,7 @@ def watched():
         (club(4, 2, "ben", phase="starting"), "waiting for ben (stage 1)"),
         (club(3, 3, "ben", "cleo"), "waiting for ben (stage 1) and cleo (stage 2)"),
         (club(5, 2, "ben", "dora"), "waiting for ben or dora (stage 1)"),
-        (club(4, 2, "cleo", "dora"), "waiting for 1 of cleo and dora (to vote)"),
+        (club(4, 2, "cleo", "dora"), "waiting for 1 of cleo and dora (for a majority)"),
         (club(2, 3), "waiting for a machine for stage 2"),
         (club(2, 2, "ben", phase="finished"), ""),
     ],

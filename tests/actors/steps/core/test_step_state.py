@@ -145,9 +145,9 @@ def test_a_member_with_another_generation_has_lost_its_vote() -> None:
     one = living()
     one.peers.generations = {"s0b": 2, "s1a": 1, "s0c": 0, "stranger": 9}
     assert one.restarted_voters() == {"s0b"}
-    assert one.lost_votes() == {"s0b": "restarted, and has lost the memory of its vote"}
+    assert one.lost_votes() == {"s0b": "restarted, and has lost its saved decisions"}
     one.peers.reachable -= {"s0b"}
-    assert list(one.lost_votes().values()) == ["restarted, and has lost the memory of its vote"]
+    assert list(one.lost_votes().values()) == ["restarted, and has lost its saved decisions"]
 
 
 def test_no_generation_is_known_in_view_0() -> None:
@@ -173,7 +173,7 @@ def test_a_pause_says_whose_votes_are_missing_and_why() -> None:
     one.peers.reachable -= {"s1b", "s1a"}
     one.peers.generations = {"s0c": 2}
     assert one.why_no_quorum() == (
-        "2 of 5 votes can be had, and 3 must agree (S0C restarted, and has lost the memory of its vote; "
+        "2 of 5 participants are here, and 3 must agree (S0C restarted, and has lost its saved decisions; "
         "S1A, S1B cannot be reached)"
     )
 
@@ -181,7 +181,7 @@ def test_a_pause_says_whose_votes_are_missing_and_why() -> None:
 def test_names_are_listed_in_order() -> None:
     one = living((3,))
     one.paxos.view = CommittedView(1, (Voter("a", 1, "Z", 0), Voter("b", 1, "Y", 0), Voter("c", 1, "X", 0)))
-    assert one.why_no_quorum() == "0 of 3 votes can be had, and 2 must agree (X, Y, Z cannot be reached)"
+    assert one.why_no_quorum() == "0 of 3 participants are here, and 2 must agree (X, Y, Z cannot be reached)"
 
 
 def test_a_process_begins_with_nothing() -> None:

@@ -39,7 +39,7 @@ def test_without_a_quorum_the_step_pauses_and_each_heartbeat_asks_for_reports() 
     desk = desk_of()
     desk.lose("b", gone=False)
     effects = desk.lose("c", gone=False)
-    assert "2 of 4 votes can be had, and 3 must agree (B, C cannot be reached)" in notes(effects, "paused")[0]
+    assert "2 of 4 participants are here, and 3 must agree (B, C cannot be reached)" in notes(effects, "paused")[0]
     assert desk.core.paused and not sent(effects, Plan)
     ((_, beat),) = sent(desk.wait(1.0), Heartbeat)
     assert (beat.wants_reports, beat.steps_down) == (True, False)

@@ -52,7 +52,7 @@ def test_a_voter_is_lost_while_it_cannot_be_reached_or_if_it_is_back_as_another_
     table = Table("abcd")
     table.context.peers.generations = {"b": 1, "c": 2, "d": 0}
     assert table.context.lost_votes() == {
-        "c": "restarted, and has lost the memory of its vote",
+        "c": "restarted, and has lost its saved decisions",
         "e": "cannot be reached",
     }
     assert table.context.restarted_voters() == {"c"}
@@ -71,8 +71,8 @@ def test_a_lost_quorum_is_reported_once_with_the_missing_voters_and_so_is_its_re
     table.quorum.review()
     table.quorum.review()
     why = (
-        "2 of 5 votes can be had, and 3 must agree (C, D cannot be reached; "
-        "E restarted, and has lost the memory of its vote)"
+        "2 of 5 participants are here, and 3 must agree (C, D cannot be reached; "
+        "E restarted, and has lost its saved decisions)"
     )
     assert table.quorum.why_missing == why
     assert table.reported(QuorumLost) == [QuorumLost("A", why)]

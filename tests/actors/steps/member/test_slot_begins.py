@@ -106,7 +106,7 @@ def test_each_slot_is_led_by_the_owner_of_its_ballot_0(slot: int, leads: str) ->
 
 def test_a_lost_quorum_is_reported_as_soon_as_the_slot_begins() -> None:
     desk = Desk("c", decision_of(ABC), up="", stages=1)
-    assert "1 of 3 votes can be had" in notes(desk.begun, "paused")[0]
+    assert "1 of 3 participants are here" in notes(desk.begun, "paused")[0]
 
 
 def test_at_the_end_of_the_run_no_timer_is_running() -> None:

@@ -102,5 +102,5 @@ def test_a_pause_names_the_missing_votes_and_why() -> None:
         world.begin(WorldFault(world.now, "kill", (name,), 2.0))
     world.run(60.0)
     said = [text for _, name, kind, text in world.said if kind == "paused" and name in ("s0r2", "s1r2")]
-    assert any("restarted, and has lost the memory of its vote" in text for text in said), said
+    assert any("restarted, and has lost its saved decisions" in text for text in said), said
     assert world.why_unrecoverable() == "majority lost"
