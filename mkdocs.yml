@@ -76,6 +76,7 @@ nav:
   - Researchers:
       - Try a new method: howto/methods.md
       - Try your settings first: howto/trial.md
+      - Ray Data and Ray Tune: howto/ray_libraries.md
       - Stop and resume: howto/resume.md
       - A recipe for long runs: howto/recipe.md
   - Labs together:

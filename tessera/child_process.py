@@ -75,14 +75,21 @@ def _environment() -> dict[str, str]:
 
 def _surroundings(progress: bool) -> dict[str, Any]:
     """Return where progress is shown, and the Ray cluster that this process is connected to."""
-    ray: Any = sys.modules.get("ray")
-    is_connected = ray is not None and hasattr(ray, "is_initialized") and ray.is_initialized()
     is_terminal = progress and sys.stdout is not None and sys.stdout.isatty()
     return {
         "progress": progress,
         "terminal": shutil.get_terminal_size() if is_terminal else None,
-        "ray_address": ray.get_runtime_context().gcs_address if is_connected else "",
+        "ray": _ray_connection(),
     }
+
+
+def _ray_connection() -> dict[str, Any] | None:
+    """Return the arguments with which `ray.init` connects as this process has; None if it has not."""
+    ray: Any = sys.modules.get("ray")
+    if ray is None or not hasattr(ray, "is_initialized") or not ray.is_initialized():
+        return None
+    context = ray.get_runtime_context()
+    return {"address": context.gcs_address, "namespace": context.namespace, "runtime_env": dict(context.runtime_env)}
 
 
 def _depth_of_caller() -> int:

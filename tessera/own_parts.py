@@ -9,15 +9,13 @@ from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.parts import is_custom
-from tessera.sources import PREFIX, written_source
+from tessera.sources import PREFIX, SourceWriter, written_source
 
 
-def prepared(config: RunConfig) -> RunConfig:
+def prepared(config: RunConfig, write: SourceWriter = written_source) -> RunConfig:
     """Return the config with its parts measured, its source written, and absolute paths. Raises ValueError."""
     config = with_parts(config)
-    data = config.data.with_sources(
-        lambda one: str(written_source(one)) if one.source.startswith(PREFIX) else one.source
-    )
+    data = config.data.with_sources(lambda one: str(write(one)) if one.source.startswith(PREFIX) else one.source)
     return with_absolute_paths(dataclasses.replace(config, data=data))
 
 
@@ -55,10 +53,10 @@ def with_optimizers(config: RunConfig) -> RunConfig:
     return config
 
 
-def for_planning(config: RunConfig) -> RunConfig:
+def for_planning(config: RunConfig, write: SourceWriter = written_source) -> RunConfig:
     """Return the config with all that a plan needs. The data are read only if they decide a size. Raises ValueError."""
     if not (config.train.auto_seq_len or config.train.epochs or config.train.auto_steps):
         return with_parts(config)
     from orchestrator.run.preparation.data_sizes import with_data_sizes
 
-    return with_data_sizes(prepared(config))
+    return with_data_sizes(prepared(config, write))

@@ -47,7 +47,8 @@ def register(kind: Kind, name: str, part: T | None = None) -> T | Callable[[T], 
 
     - `block`, for `model.block=NAME`: `part(model, **model.block_options)` returns a torch module that maps the
       residual stream [batch, tokens, hidden size] to the same shape. See `tessera.nn`.
-    - `source`, for `data.source=part:NAME`: `part()` yields texts, conversations, or sequences of token ids.
+    - `source`, for `data.source=part:NAME`: `part()` yields texts, conversations, or sequences of token ids. Or
+      it returns a Ray Dataset, whose rows have the column `data.field`.
     - `callback`, for `telemetry.callbacks=[NAME]`: `part()` returns a callback.
     - `codec`, for `codec.name=NAME`: `part(model, **codec.options)` returns an object with `encode` and `decode`,
       or with modules `sender` and `receiver` that learn.

@@ -9,10 +9,11 @@ import hashlib
 import itertools
 import json
 import os
+import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import numpy as np
 
@@ -24,6 +25,8 @@ PREFIX = "part:"
 """The beginning of a `data.source` that names a custom source."""
 HEADER = (20240801, 7)
 """Magic number and version of llm.c's files of 32-bit token ids. The number of ids follows, in 256 integers in all."""
+SourceWriter = Callable[[DataConfig], Path]
+"""`written_source`, or what calls it in another process."""
 
 
 def written_source(data: DataConfig) -> Path:
@@ -49,11 +52,20 @@ def written_source(data: DataConfig) -> Path:
 def _documents(name: str) -> Iterator[object]:
     make = load_part("source", name)
     try:
-        made = make()
+        made = _rows_of_dataset(make())
         is_one = isinstance(made, str | bytes) or (getattr(made, "ndim", 0) == 1 and _are_ids(made))
         yield from [made] if is_one else made
     except Exception as error:
         raise PartError(f"The source {name!r} has failed: {type(error).__name__}: {error}") from error
+
+
+def _rows_of_dataset(made: Any) -> Any:
+    """Return the rows of a Ray Dataset, and anything else as it is."""
+    ray_data = sys.modules.get("ray.data")
+    if ray_data is None or not isinstance(made, ray_data.Dataset):
+        return made
+    made.context.execution_options.preserve_order = True  # or a resumed run would find other data
+    return made.iter_rows()
 
 
 def _row(document: object, field: str) -> Mapping[str, object] | None:
@@ -74,7 +86,12 @@ def _write_rows(name: str, documents: Iterable[object], file: IO[bytes], field: 
     for number, document in enumerate(documents, start=1):
         if (row := _row(document, field)) is None:
             raise _unusable(name, number, document, "a text or a conversation, as the first one")
-        file.write(json.dumps(row, default=str).encode() + b"\n")
+        file.write(json.dumps(row, default=_plain).encode() + b"\n")
+
+
+def _plain(value: object) -> object:
+    """Rows of a table may have NumPy's arrays in the place of lists."""
+    return value.tolist() if isinstance(value, np.ndarray | np.generic) else str(value)
 
 
 def _write_ids(name: str, documents: Iterable[object], file: IO[bytes]) -> None:

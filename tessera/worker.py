@@ -10,6 +10,7 @@ import dataclasses
 import io
 import json
 import queue
+import secrets
 import shlex
 import shutil
 import signal
@@ -37,6 +38,7 @@ from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.child_process import FOLDER_PREFIX
 from tessera.errors import RunError, StartAgainError
 from tessera.own_parts import for_planning, prepared
+from tessera.source_process import source_writer
 
 MAX_WAITING = 100_000
 """Messages that wait for slow callbacks. Beyond, the driver waits, too; the participants never do."""
@@ -45,8 +47,10 @@ MAX_WAITING = 100_000
 class Caller(io.TextIOBase):
     """The process that has made the call. What is written to it is shown there."""
 
-    def __init__(self, channel: socket.socket, *, in_lockstep: bool) -> None:
+    def __init__(self, channel: socket.socket, *, in_lockstep: bool, ray: Mapping[str, Any] | None = None) -> None:
         super().__init__()
+        self.ray = ray
+        """Its arguments of `ray.init`, if it is connected to Ray."""
         self.watcher = runs.Watcher(CallbackList(), self._forward)
         self._channel = channel
         self._in_lockstep = in_lockstep
@@ -141,7 +145,8 @@ def _plan(caller: Caller, participants: str, tokens: float, trial: str = "", **s
     from orchestrator.planning.command import make_plan, plan_json
     from orchestrator.trial.prices import with_trial
 
-    config = with_trial(for_planning(_config(caller, **settings)), trial)
+    config = _config(caller, **settings)
+    config = with_trial(for_planning(config, source_writer("plan", config, caller.ray)), trial)
     plan = make_plan(config, participants, tokens, settings["arguments"], _given(**settings))
     return plain(plan_json(plan))
 
@@ -221,11 +226,12 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     else:
         config = _config(caller, **settings)
     caller.send(callbacks=config.telemetry.callbacks)
-    config = prepared(config)
-    if command == "train" and not config.ray.address:
-        config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=request["ray_address"]))
+    config = prepared(config, source_writer(command, config, caller.ray))
+    if command == "train" and caller.ray and not config.ray.address:
+        config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=caller.ray["address"]))
     if not config.run_id and config.site.starts_all:  # the id of a Ray job would be that of all its calls
-        config = dataclasses.replace(config, run_id=run_name())
+        # The trials of a sweep begin in the same second.
+        config = dataclasses.replace(config, run_id=f"{run_name()}-{secrets.token_hex(2)}")
     width, height = request["terminal"] or (FILE_WIDTH, None)
     file = cast(IO[str], caller)
     is_quiet = not request["progress"]
@@ -274,7 +280,7 @@ def main() -> None:
     channel.set_inheritable(False)
     channel.setblocking(True)
     job = request["job"]
-    caller = Caller(channel, in_lockstep=job == "reference")
+    caller = Caller(channel, in_lockstep=job == "reference", ray=request["ray"])
     try:
         if job in JOBS:
             caller.answer(value=JOBS[job](caller, **request["arguments"]))

@@ -22,6 +22,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
 from tessera import runs
 from tessera.own_parts import for_planning, prepared, with_parts
+from tessera.source_process import source_writer
 
 
 def _with_config(work: Callable[[RunConfig, argparse.Namespace, Console], int]) -> Handler:
@@ -43,7 +44,7 @@ def _with_config(work: Callable[[RunConfig, argparse.Namespace, Console], int]) 
 @_with_config
 def simulate_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train on a local Ray cluster, with the joins and removals of `--trace` if there is one."""
-    config = prepared(config)
+    config = prepared(config, source_writer("simulate", config))
     if options.trace:
         config = with_trace(config, options.trace, options.trace_speed)
     return runs.run_command("simulate", config, options.command_line, console)
@@ -52,7 +53,8 @@ def simulate_command(config: RunConfig, options: argparse.Namespace, console: Co
 @_with_config
 def train_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train on an existing Ray cluster."""
-    return runs.run_command("train", prepared(config), options.command_line, console)
+    config = prepared(config, source_writer("train", config))
+    return runs.run_command("train", config, options.command_line, console)
 
 
 @_with_config

@@ -104,6 +104,8 @@ PRINTS = {
 """Example -> all that it prints."""
 ADAPTERS = ("adam_mini_adapter",)
 """These start no run. `test_published_optimizers.py` trains with them."""
+ON_A_CLUSTER = ("ray_data", "ray_tune")
+"""`test_ray_library.py` runs these."""
 METHODS = ("topk_codec", "learned_projection", "soap", "outer_adam")
 """These train for long, and the other examples show that both ways to install are alike."""
 CASES = [
@@ -115,7 +117,7 @@ CASES = [
 
 @pytest.mark.parametrize(("python", "example"), CASES, indirect=["python"], scope="module")
 def test_an_example_runs_in_an_empty_folder(python: Path, example: str, tmp_path: Path) -> None:
-    assert {path.stem for path in (ROOT / "examples").glob("*.py")} | {"manual"} == {*PRINTS, *ADAPTERS}
+    assert {path.stem for path in (ROOT / "examples").glob("*.py")} | {"manual"} == {*PRINTS, *ADAPTERS, *ON_A_CLUSTER}
     documented = next(block.text for block in blocks(ROOT / "docs" / "api.md") if block.language == "python")
     (tmp_path / "example.py").write_text(
         documented if example == "manual" else (ROOT / f"examples/{example}.py").read_text()

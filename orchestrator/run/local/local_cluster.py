@@ -316,7 +316,7 @@ def main() -> None:
         Path(options["temp"], "r", "ray_current_cluster").write_text(address)
     sys.stdout.write(f"RAY {address}\n")
     sys.stdout.flush()
-    node = _disconnect()
+    node = leave_cluster()
     _note_sigterm(terminated)
     if sys.stdin.readline().strip() != "end":
         with contextlib.suppress(OSError):  # the terminal may be closed
@@ -364,7 +364,7 @@ def _note_sigterm(terminated: threading.Event) -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
 
-def _disconnect() -> Any:
+def leave_cluster() -> Any:
     """Disconnect from the cluster without ending it, and return Ray's head node. A connected process keeps polling."""
     from ray._private import worker
 

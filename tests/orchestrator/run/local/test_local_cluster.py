@@ -89,7 +89,7 @@ def test_ray_gets_a_folder_inside_the_private_one(short: Path, monkeypatch: pyte
     monkeypatch.setattr(sys, "stdin", io.StringIO("end\n"))
     monkeypatch.setattr(local_cluster.signal, "signal", lambda *_: None)
     node = Mock()
-    monkeypatch.setattr(local_cluster, "_disconnect", lambda: node)
+    monkeypatch.setattr(local_cluster, "leave_cluster", lambda: node)
     local_cluster.main()
     node.kill_all_processes.assert_called_once()
     assert Path(given["_temp_dir"]).parent == short
