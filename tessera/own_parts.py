@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection
 
 from orchestrator.config.custom_codec import may_continue, with_custom_codec
 from orchestrator.config.optimizer_checks import check_optimizers
-from orchestrator.config.paths import with_absolute_paths
+from orchestrator.config.paths import OF_A_RUN, check_places, with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.parts import is_custom
 from tessera.sources import PREFIX, SourceWriter, written_source
 
 
-def prepared(config: RunConfig, write: SourceWriter = written_source) -> RunConfig:
-    """Return the config with its parts measured, its source written, and absolute paths. Raises ValueError."""
+def prepared(
+    config: RunConfig, write: SourceWriter = written_source, *, places: Collection[str] = OF_A_RUN
+) -> RunConfig:
+    """Return the config with its parts measured, its source written, and absolute paths. Raises ValueError.
+
+    places: the settings whose places the command writes to, or keeps using.
+    """
+    check_places(config, places)
     config = with_parts(config)
     data = config.data.with_sources(lambda one: str(write(one)) if one.source.startswith(PREFIX) else one.source)
     return with_absolute_paths(dataclasses.replace(config, data=data))
@@ -59,4 +66,4 @@ def for_planning(config: RunConfig, write: SourceWriter = written_source) -> Run
         return with_parts(config)
     from orchestrator.run.preparation.data_sizes import with_data_sizes
 
-    return with_data_sizes(prepared(config, write))
+    return with_data_sizes(prepared(config, write, places=()))

@@ -72,13 +72,19 @@ def register(kind: Kind, name: str, part: T | None = None) -> T | Callable[[T], 
     return part
 
 
-def named_callback(name: str) -> object:
-    """Return a new callback of the class that has this name. Raises ConfigError."""
+def callback_class(name: str) -> Callable[..., object]:
+    """Return what makes the callback of this name, without importing it yet. Raises ConfigError."""
     installed = entry_points(group="tessera.callbacks")
     if ("callback", name) not in _parts and name not in installed.names:
         raise ConfigError(f"telemetry.callbacks: {name!r} is neither registered nor installed.")
+    return _parts.get(("callback", name)) or (lambda: installed[name].load()())
+
+
+def named_callback(name: str) -> object:
+    """Return a new callback of the class that has this name. Raises ConfigError."""
+    make = callback_class(name)
     try:
-        return (_parts.get(("callback", name)) or installed[name].load())()
+        return make()
     except Exception as error:
         raise ConfigError(f"The callback {name!r} cannot be made: {type(error).__name__}: {error}") from error
 

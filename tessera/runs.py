@@ -22,6 +22,7 @@ from checkpoint.storage.store import Store
 from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
+from orchestrator.run.cluster.address import host_and_port
 from orchestrator.run.ending.errors import AlreadyFinishedError, TerminatedError
 from orchestrator.run.ending.interrupts import sigterm_raises
 from orchestrator.run.local.local_cluster import use_token
@@ -78,6 +79,7 @@ def run(
 
         code = run_reference_command(config, command_line, console, watcher.watch, routes)
     else:
+        check_address(config)  # before the corpus is tokenised
         # Ray reads its token when it is imported.
         orphan = orphaned_run(config)
         if orphan is not None and (starts_cluster or "RAY_AUTH_TOKEN" not in os.environ):
@@ -140,6 +142,13 @@ def check_command(command: str, config: RunConfig) -> None:
             raise ConfigError(f"{name}: only `tessera simulate` takes this setting.")
     if command == "train":
         check_not_emulated(config)
+
+
+def check_address(config: RunConfig) -> None:
+    """Raise ConfigError if `ray.address`, or else RAY_ADDRESS, cannot be the address of a cluster's head."""
+    address = config.ray.address or os.environ.get("RAY_ADDRESS", "")
+    if address not in ("", "auto", SLURM):
+        host_and_port(address, "ray.address" if config.ray.address else "RAY_ADDRESS")
 
 
 class Watcher:

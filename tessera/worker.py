@@ -18,14 +18,17 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, cast
 
 from rich.console import Console
 
 from actors.interface.errors import problem, reason
-from orchestrator.config.loading import as_settings, given_keys, load
+from checkpoint.storage.written_paths import without_file_url
+from orchestrator.config.job_files import check_outside_job, with_upload_hint
+from orchestrator.config.loading import as_settings, given_keys, load, paths_in_sources
+from orchestrator.config.paths import OF_A_RUN, REPORT
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.standard_streams import FILE_WIDTH
 from orchestrator.run.ending.own_process import prepare_own_process
@@ -42,6 +45,8 @@ from tessera.source_process import source_writer
 
 MAX_WAITING = 100_000
 """Messages that wait for slow callbacks. Beyond, the driver waits, too; the participants never do."""
+PATHS = ("path", "place", "base", "folder", "file", "participants", "trial")
+"""The arguments of jobs that name a file or a folder."""
 
 
 class Caller(io.TextIOBase):
@@ -191,6 +196,7 @@ def _versions(caller: Caller, run_id: str) -> object:
 def _backup(caller: Caller, file: str) -> object:
     from orchestrator.hosting.backup import write_backup
 
+    check_outside_job("file", file)
     return write_backup(Path(file).expanduser())
 
 
@@ -226,7 +232,8 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     else:
         config = _config(caller, **settings)
     caller.send(callbacks=config.telemetry.callbacks)
-    config = prepared(config, source_writer(command, config, caller.ray))
+    places = REPORT if command == "reference" else OF_A_RUN
+    config = prepared(config, source_writer(command, config, caller.ray), places=places)
     if command == "train" and caller.ray and not config.ray.address:
         config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=caller.ray["address"]))
     if not config.run_id and config.site.starts_all:  # the id of a Ray job would be that of all its calls
@@ -271,6 +278,12 @@ def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, 
     return shlex.join(["tessera", command, *(["--config", path] if path else []), *given, *arguments])
 
 
+def _named_paths(arguments: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the paths in a call's arguments and settings."""
+    yield from (arguments[name] for name in PATHS if arguments.get(name))
+    yield from paths_in_sources(arguments.get("path"), arguments.get("arguments", ()), arguments.get("layers", ()))
+
+
 def main() -> None:
     """Do the job of the request, and answer with its value or its error."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the caller may ignore it
@@ -281,9 +294,11 @@ def main() -> None:
     channel.setblocking(True)
     job = request["job"]
     caller = Caller(channel, in_lockstep=job == "reference", ray=request["ray"])
+    arguments = request["arguments"]
     try:
+        arguments |= {name: without_file_url(arguments[name], name) for name in PATHS if arguments.get(name)}
         if job in JOBS:
-            caller.answer(value=JOBS[job](caller, **request["arguments"]))
+            caller.answer(value=JOBS[job](caller, **arguments))
         else:
             _train(caller, request)
             caller.answer(value=None)
@@ -301,6 +316,7 @@ def main() -> None:
             own = (
                 traceback.format_exception(error.__cause__) if isinstance(error, PartError) and error.__cause__ else ()
             )
+            sentence = with_upload_hint(sentence, error, _named_paths(arguments))
             caller.answer(error=kind, message=sentence, traceback="".join(own))
     folder = Path(sys.argv[2]).parent
     if caller.is_gone and folder.name.startswith(FOLDER_PREFIX):  # the caller would have deleted it

@@ -7,6 +7,7 @@ from typing import Any
 
 from checkpoint.storage.s3 import SCHEMES, client_options
 from checkpoint.storage.s3_keys import renew_key
+from checkpoint.storage.written_paths import file_url_path
 
 _WITHOUT_CREDENTIALS: dict[str, dict[str, Any]] = {
     **{scheme: {"anon": True} for scheme in ("s3", "s3a", "az", "abfs")},
@@ -25,7 +26,7 @@ def local_path(text: str) -> str | None:
     """
     import fsspec
 
-    path = text.removeprefix("file://")
+    path = file_url_path(text)
     first, chained, _ = path.partition("::")
     return None if "://" in path or (chained and first in fsspec.available_protocols()) else os.path.expanduser(path)
 

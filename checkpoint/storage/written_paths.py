@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from urllib.parse import unquote
 
 _VARIABLE = re.compile(r"\$(?:env:)?([A-Za-z_]\w*)|\$\{([A-Za-z_]\w*)\}|\$\(([A-Za-z_]\w*)\)")
 _WINDOWS_VARIABLE = re.compile(r"%([A-Za-z_]\w+)%")
@@ -15,6 +16,7 @@ _NEARLY_URL = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 """A URL of a usual kind, whatever has become of its `://`."""
+_FILE_URL = re.compile(r"file://(?P<host>[^/]*)(?P<path>.*)", re.IGNORECASE | re.DOTALL)
 
 
 class UnusableFolderError(ValueError):
@@ -22,7 +24,9 @@ class UnusableFolderError(ValueError):
 
 
 def meant_path(text: str, what: str) -> str:
-    """Return a path or URL with its variables replaced. One that exists as it is written stays.
+    """Return a path or URL with its variables replaced, and the path of a `file:` URL.
+
+    One that exists as it is written stays.
 
     Args:
         text: the path.
@@ -31,6 +35,48 @@ def meant_path(text: str, what: str) -> str:
     Raises UnusableFolderError for a variable that is not set, a path of Windows, a mistyped URL and quotation marks.
     """
     _check_slips(text, what)
+    return without_file_url(_with_variables(text, what), what)
+
+
+def without_file_url(text: str, what: str) -> str:
+    """Return the path of a `file:` URL, and any other text as it is. Raises UnusableFolderError for another host."""
+    url = _FILE_URL.fullmatch(text)
+    if url is None:
+        return text
+    host = url["host"]
+    is_relative = not url["path"] or host.startswith("~") or os.path.lexists(unquote(host))
+    if not (_is_this_host(host) or is_relative):
+        raise UnusableFolderError(
+            f"{what}={_shown(text)} names the machine {_shown(host)}. Write file:/// and a path of this machine."
+        )
+    path = file_url_path(text)
+    return path if path.startswith(("/", "~", ".")) else f"./{path}"  # `stdlib` or `owner/model` would be a name
+
+
+def file_url_path(text: str) -> str:
+    """Return the path of a `file:` URL, and any other text as it is. `file://x` is the relative path x.
+
+    Escapes such as `%20` are decoded, unless they are in the name of a file or folder that exists.
+    """
+    url = _FILE_URL.fullmatch(text)
+    if url is None:
+        return text
+    written = url["path"] if url["path"] and _is_this_host(url["host"]) else url["host"] + url["path"]
+    decoded = unquote(written, errors="surrogateescape")
+    return written if _existing_depth(written) > _existing_depth(decoded) else decoded
+
+
+def _is_this_host(host: str) -> bool:
+    return host.lower() in ("", "localhost", "127.0.0.1", os.uname().nodename.lower())
+
+
+def _existing_depth(path: str) -> int:
+    """Return how many of a path's first parts exist."""
+    parts = os.path.expanduser(path).split("/")
+    return sum(os.path.lexists("/".join(parts[: count + 1])) for count in range(len(parts)))
+
+
+def _with_variables(text: str, what: str) -> str:
     if text.startswith(("http://", "https://")) or _exists(text):
         return text
     is_local = "://" not in text or text.startswith("file:")
@@ -46,7 +92,8 @@ def meant_path(text: str, what: str) -> str:
             raise UnusableFolderError(f"{what} has {variable[0]}, but no variable {name} is set. Write the path out.")
         return os.environ[name]
 
-    return _VARIABLE.sub(value, _WINDOWS_VARIABLE.sub(value, text) if is_local else text)
+    # In a URL, %C3%A9 is a letter.
+    return _VARIABLE.sub(value, text if "://" in text else _WINDOWS_VARIABLE.sub(value, text))
 
 
 def _check_slips(text: str, what: str) -> None:

@@ -23,6 +23,7 @@ from orchestrator.cli import (
 from orchestrator.cli.declaring import FinishParsing as FinishParsing
 from orchestrator.cli.declaring import Handler
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
+from orchestrator.cli.path_arguments import mark_paths
 from orchestrator.installation.versions import version_line
 
 MODULES = (
@@ -57,6 +58,7 @@ def argument_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=version_line(), help="print versions and exit")
     _declare_commands(parser)
+    mark_paths(parser)
     parser.description = grouped_help(parser)
     return parser
 

@@ -13,6 +13,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 
 from actors.participant.storage.state_dir import removed_machines
 from checkpoint.storage.user_folders import absolute_path
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.hosting import backup
 from orchestrator.hosting.folder.host_record import REVOKED, TICKETS
 from orchestrator.hosting.restored_access import RestoredKeys
@@ -24,6 +25,7 @@ from orchestrator.telemetry.format.text import size
 def backup_command(file: str, console: Console, *, keys_only: bool = False) -> int:
     """Write the backup, and return the exit code. Raises ValueError, OSError."""
     path = absolute_path(file, "FILE")
+    check_outside_job("FILE", file)
     end_with_terminal()
     with sigterm_raises(), _bar("Writing the backup", console) as progress:
         clubs = backup.write_backup(path, progress, keys_only=keys_only)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from typing import TYPE_CHECKING
 
 from rich.console import Console
@@ -39,18 +38,22 @@ def _add_quickstart(commands: Subcommands) -> None:
 def _quickstart(options: argparse.Namespace, console: Console) -> int:
     import dataclasses
 
-    from orchestrator.cli.config_commands import with_trace
+    from orchestrator.cli.config_commands import trace_events, with_trace
     from orchestrator.demos.quickstart import run_quickstart
     from orchestrator.demos.quickstart_config import load_quickstart
     from orchestrator.run.participants.report import Watch
     from tessera import runs
+    from tessera.dry_run import check_run, print_settings
     from tessera.own_parts import prepared
 
     files = [options.config] if isinstance(options.config, str) else options.config or []
     settings = [*["telemetry.verbose=true"] * options.verbose, *["churn=[]"] * bool(options.trace), *options.set]
     quickstart = load_quickstart(files, settings)
     if options.dry_run:
-        return _print_settings(quickstart.config)
+        check_run("simulate", quickstart.config)
+        if options.trace:
+            trace_events(options.trace, options.trace_speed)
+        return print_settings(quickstart.config)
     config = prepared(quickstart.config)
     if options.trace:  # `scripts/quickstart` takes the options of `simulate`
         config = with_trace(config, options.trace, options.trace_speed)
@@ -83,13 +86,8 @@ def _add_open_demo(commands: Subcommands) -> None:
 def _open_demo(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.demos.open_config import load_open_demo
     from orchestrator.demos.open_demo import run_open_demo
+    from tessera.dry_run import check_run, print_settings
 
     config = load_open_demo(options.set)
-    return _print_settings(config) if options.dry_run else run_open_demo(config, options.minutes, console)
-
-
-def _print_settings(config: RunConfig) -> int:
-    from orchestrator.config.loading import as_settings, as_yaml
-
-    sys.stdout.write(as_yaml(config, values_of=as_settings))
-    return 0
+    check_run("simulate", config)
+    return print_settings(config) if options.dry_run else run_open_demo(config, options.minutes, console)

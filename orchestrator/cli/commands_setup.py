@@ -29,9 +29,11 @@ def _add_init(commands: Subcommands) -> None:
 
 
 def _init(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.config.job_files import check_outside_job
     from orchestrator.installation.run_configs import BATCH_SCRIPT, next_commands, write_run_configs
 
     folder = Path(options.folder)
+    check_outside_job("FOLDER", folder)
     write_run_configs(folder)
     lines = [f"{use}:\n  {command}" for use, command in next_commands(folder)]
     first = f"The run configs are in {folder}/. Below, my-texts/ stands for a folder with your texts.\n"

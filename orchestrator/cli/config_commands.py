@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import math
-import sys
 from collections.abc import Callable, Sequence
 from functools import partial, wraps
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
@@ -17,31 +17,75 @@ from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.cli.declaring import Handler
 from orchestrator.cli.joining.examine import examine_ticket
-from orchestrator.config.loading import as_settings, as_yaml, given_keys, load
+from orchestrator.config.job_files import check_outside_job
+from orchestrator.config.loading import given_keys, load
+from orchestrator.config.paths import REPORT
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
+from orchestrator.scenarios.trace import TraceLine, read_trace
 from tessera import runs
+from tessera.dry_run import check_preparation, check_run, print_settings
 from tessera.own_parts import for_planning, prepared, with_parts
 from tessera.source_process import source_writer
 
-
-def _with_config(work: Callable[[RunConfig, argparse.Namespace, Console], int]) -> Handler:
-    """Return a handler that reads the config, and gives it to `work` unless `--dry-run` asks only to print it."""
-
-    @wraps(work, assigned=("__name__", "__qualname__", "__doc__"))
-    def handler(options: argparse.Namespace, console: Console) -> int:
-        config = load(options.config, options.set, partial(_resumes_format_1, dry_run=options.dry_run))
-        if getattr(options, "verbose", False):
-            config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
-        if options.dry_run:
-            sys.stdout.write(as_yaml(config, values_of=as_settings))
-            return 0
-        return work(config, options, console)
-
-    return handler
+if TYPE_CHECKING:
+    from orchestrator.trial.candidates import Candidate
+    from orchestrator.trial.command import TrialOptions
 
 
-@_with_config
+Work = Callable[[RunConfig, argparse.Namespace, Console], int]
+Check = Callable[[RunConfig, argparse.Namespace], object]
+
+
+def _with_config(check: Check) -> Callable[[Work], Handler]:
+    """Return a decorator that reads the config for a command. A dry run calls `check` instead, and prints it."""
+
+    def decorate(work: Work) -> Handler:
+        @wraps(work, assigned=("__name__", "__qualname__", "__doc__"))
+        def handler(options: argparse.Namespace, console: Console) -> int:
+            config = load(options.config, options.set, partial(_resumes_format_1, dry_run=options.dry_run))
+            if getattr(options, "verbose", False):
+                config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
+            if options.dry_run:
+                check(config, options)
+                return print_settings(config)
+            return work(config, options, console)
+
+        return handler
+
+    return decorate
+
+
+def _check_reading(config: RunConfig, options: argparse.Namespace) -> None:
+    check_preparation(config)
+
+
+def _check_simulation(config: RunConfig, options: argparse.Namespace) -> None:
+    check_run("simulate", config)
+    if options.trace:
+        trace_events(options.trace, options.trace_speed)
+
+
+def _check_slurm(config: RunConfig, options: argparse.Namespace) -> None:
+    from orchestrator.cli.slurm import with_job_cluster
+
+    check_run("train", with_job_cluster(config))
+
+
+def _check_trial(config: RunConfig, options: argparse.Namespace) -> None:
+    from orchestrator.trial.arms import check_can_try
+
+    _, _, others = _trial_arguments(config, options)
+    for candidate in (check_preparation(config), *(other.config for other in others)):
+        check_can_try(candidate)
+
+
+def _check_invitation(config: RunConfig, options: argparse.Namespace) -> None:
+    check_outside_job("--out", options.out)
+    runs.check_command("invite", check_preparation(config))
+
+
+@_with_config(_check_simulation)
 def simulate_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train on a local Ray cluster, with the joins and removals of `--trace` if there is one."""
     config = prepared(config, source_writer("simulate", config))
@@ -50,14 +94,14 @@ def simulate_command(config: RunConfig, options: argparse.Namespace, console: Co
     return runs.run_command("simulate", config, options.command_line, console)
 
 
-@_with_config
+@_with_config(lambda config, _: check_run("train", config))
 def train_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train on an existing Ray cluster."""
     config = prepared(config, source_writer("train", config))
     return runs.run_command("train", config, options.command_line, console)
 
 
-@_with_config
+@_with_config(_check_slurm)
 def slurm_train_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train on the nodes of a Slurm job."""
     from orchestrator.cli.slurm import train_in_job
@@ -65,39 +109,50 @@ def slurm_train_command(config: RunConfig, options: argparse.Namespace, console:
     return train_in_job(config, options.command_line, console)
 
 
-@_with_config
+@_with_config(lambda config, _: check_run("reference", config))
 def reference_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train in this process."""
-    return runs.run("reference", prepared(config), options.command_line, console, routes=getattr(options, "routes", ""))
+    config = prepared(config, places=REPORT)
+    return runs.run("reference", config, options.command_line, console, routes=getattr(options, "routes", ""))
 
 
-@_with_config
+@_with_config(_check_reading)
 def samples_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Show samples of the config's data."""
     from orchestrator.cli.data import data_command
 
-    return data_command(prepared(config), options, console)
+    return data_command(prepared(config, places=()), options, console)
 
 
-@_with_config
+@_with_config(_check_trial)
 def trial_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Compare the config's settings, and those of each `--candidate`, with exact training."""
+    from orchestrator.trial.command import run_trial
+
+    chosen, folder, others = _trial_arguments(config, options)
+    run_trial(prepared(config, places=()), chosen, folder, console, others)
+    return 0
+
+
+def _trial_arguments(config: RunConfig, options: argparse.Namespace) -> tuple[TrialOptions, Path, list[Candidate]]:
+    """Return a trial's options, its folder and its further candidates. Raises ValueError."""
     from orchestrator.trial.candidates import Candidate, candidate_settings
-    from orchestrator.trial.command import TrialOptions, run_trial
+    from orchestrator.trial.command import TrialOptions
 
     chosen = TrialOptions(options.minutes, options.width, options.stages, options.replicas, options.frozen)
     out = options.out or f"{config.telemetry.output}/{config.run_id or 'run'}-trial"
     if local_path(out) is None:
         raise ConfigError(f"--out must be a folder of this machine, and {out} is a URL.")
+    folder = absolute_path(out, "--out")
+    check_outside_job("--out", out)
     others = [
         Candidate(with_parts(load(options.config, [*options.set, *settings])), settings)
         for settings in map(candidate_settings, getattr(options, "candidate", ()))
     ]
-    run_trial(prepared(config), chosen, absolute_path(out.removeprefix("file://"), "--out"), console, others)
-    return 0
+    return chosen, folder, others
 
 
-@_with_config
+@_with_config(lambda config, _: with_parts(config))
 def plan_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Show the predicted speed and the best layout."""
     from orchestrator.planning.command import show_plan
@@ -115,10 +170,11 @@ def plan_command(config: RunConfig, options: argparse.Namespace, console: Consol
     )
 
 
-@_with_config
+@_with_config(_check_invitation)
 def invite_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Write the invitation of a run across several sites."""
-    config = prepared(config)
+    check_outside_job("--out", options.out)
+    config = prepared(config, places=())
     runs.check_command("invite", config)
     return _invite(config, absolute_path(options.out, "--out"), options.address, console, options.site)
 
@@ -132,7 +188,7 @@ def doctor_command(options: argparse.Namespace, console: Console) -> int:
     return examine_ticket(options.set[0], options.set[1:], options.reach, as_json=options.json, console=console)
 
 
-@_with_config
+@_with_config(_check_reading)
 def _examine_machine(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     if options.device:
         from orchestrator.doctor.device_proof import show_proof
@@ -142,7 +198,8 @@ def _examine_machine(config: RunConfig, options: argparse.Namespace, console: Co
     from orchestrator.hosting.reachability import check_clubs
 
     of_clubs = () if options.reach or config.mesh.invitation_dir else check_clubs(config)
-    return show_findings(prepared(config), options.reach, as_json=options.json, console=console, further=of_clubs)
+    config = prepared(config, places=())
+    return show_findings(config, options.reach, as_json=options.json, console=console, further=of_clubs)
 
 
 def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
@@ -152,17 +209,22 @@ def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
     return not (dry_run and is_remote) and resumes_format_1(config)  # a dry run needs no network
 
 
+def trace_events(path: str, speed: float) -> list[TraceLine]:
+    """Return the events of `--trace`. Raises ValueError."""
+    if not 0 < speed < math.inf:
+        raise ConfigError(f"--trace-speed {speed:g} must be a number above 0.")
+    return read_trace(absolute_path(path, "--trace"))
+
+
 def with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
     """Return the config with the joins and removals of a trace. Raises ValueError if the file is not a trace."""
     from orchestrator.run.participants.specs import initial_participants
     from orchestrator.run.preparation.resolve import resolve_config
-    from orchestrator.scenarios.trace import churn_from_trace, read_trace
+    from orchestrator.scenarios.trace import churn_from_trace
 
-    if not 0 < speed < math.inf:
-        raise ConfigError(f"--trace-speed {speed:g} must be a number above 0.")
+    events = trace_events(path, speed)
     resolved = resolve_config(config)
     names = [name for name, _, _ in initial_participants(resolved)]
-    events = read_trace(absolute_path(path, "--trace"))
     churn = [*config.churn, *churn_from_trace(events, names, speed)]
     # The start resolves the settings as they were given, to tell the user of those that it replaces.
     return dataclasses.replace(config, run_id=resolved.run_id, churn=churn)

@@ -11,6 +11,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.export.asking import Consent, RequestWritten
 from orchestrator.export.export import export_model
 from orchestrator.export.model_card import ONLY_CONVERTS, loader_of
@@ -26,6 +27,7 @@ from sharding.plan.frozen_sizes import ROUNDED
 def export_command(options: argparse.Namespace, console: Console) -> int:
     """Export, and say how to load the result. Raises ValueError."""
     folder = local_folder(options.folder)
+    check_outside_job("--request", options.request)
     check_folder(folder, overwrite=options.overwrite)
 
     def say(line: str) -> None:

@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.run_config import ConfigError
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.output.plain_names import visible
@@ -25,6 +26,8 @@ def keys_command(options: argparse.Namespace, console: Console) -> int:
     file = KeyFile(options.file)
     if (options.action == "list") == bool(options.name):
         raise ConfigError(f"Write it like `tessera keys {options.action}{' laptop' * (options.action != 'list')}`.")
+    if options.action != "list":
+        check_outside_job("--file", options.file)
     if options.action == "list":
         _list(file, console, as_json=options.json)
     elif options.action == "new":

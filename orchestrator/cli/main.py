@@ -13,6 +13,7 @@ from rich.console import Console
 from actors.interface.errors import problem
 from orchestrator.cli.arguments import argument_parser, handler_of, parse_arguments
 from orchestrator.cli.completion import complete
+from orchestrator.cli.path_arguments import named_paths, replace_file_urls
 from orchestrator.output.standard_streams import standard_console
 from orchestrator.run.participants.pasted_ticket import packed_tickets, with_clean_ticket
 
@@ -28,6 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if "_ARGCOMPLETE" in os.environ:  # set by a shell that asks for completions
         complete(argument_parser())
     given = list(sys.argv[1:] if arguments is None else arguments)
+    options = argparse.Namespace()
     with standard_console() as console:
         try:
             if given and given[0] in RENAMED:
@@ -42,11 +44,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
             elif packed_tickets(" ".join(given)):  # any other message would repeat it
                 sys.stderr.write("tessera: A ticket is for `tessera join` or `tessera doctor` only.\n")
                 return 2
-            return run_command(parse_arguments(given), shlex.join(["tessera", *given]), console)
+            options = parse_arguments(given)
+            return run_command(options, shlex.join(["tessera", *given]), console)
         except Exception as error:
             if (sentence := problem(error)) is None:
                 raise
-            sys.stderr.write(f"tessera: {sentence}\n")
+            from orchestrator.config.job_files import with_upload_hint  # the config's modules would slow down --help
+
+            sys.stderr.write(f"tessera: {with_upload_hint(sentence, error, named_paths(options))}\n")
             return 2
         except KeyboardInterrupt:
             return 130
@@ -55,4 +60,5 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def run_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
     """Run the subcommand of parsed options, and return its exit code. Raises ValueError for a user's mistake."""
     options.command_line = command_line
+    replace_file_urls(options)
     return handler_of(options)(options, console)

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import sys
 
 from rich.console import Console
 
-from orchestrator.config.given import from_argument
-from orchestrator.config.loading import as_settings, as_yaml
-from orchestrator.config.sources import merged
+from orchestrator.config.sources import from_arguments
 from orchestrator.run.preparation.unused_settings import unused_in_serving
 from orchestrator.serving.served_config import served_config
 from tessera import runs
+from tessera.dry_run import check_run, print_settings
 from tessera.own_parts import prepared
 
 
@@ -27,9 +25,9 @@ def serve_command(options: argparse.Namespace, command_line: str, console: Conso
     if options.verbose:
         config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
     if options.dry_run:
-        sys.stdout.write(as_yaml(config, values_of=as_settings))
-        return 0
+        check_run("serve", config)
+        return print_settings(config)
     if config.site.starts_all:  # invited sites repeat the arguments of their invitation
-        for note in unused_in_serving(merged([from_argument(one) for one in settings])):
+        for note in unused_in_serving(from_arguments(settings)):
             console.print(note.line, highlight=False, markup=False, soft_wrap=True)
     return runs.run_command("serve", prepared(config), command_line, console)

@@ -14,9 +14,11 @@ from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import joined_folders
 from actors.steps.consensus.change_order import ChangeOrder
 from orchestrator.cli.club_rules import exchange_mail, send_mail
+from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import has_reference
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.sources import from_arguments
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.people.setting_requests import SettingRequests
 from orchestrator.output.plain_names import visible
@@ -46,7 +48,8 @@ def set_settings(
     if "=" in run_id:  # the newest run
         arguments = [run_id, *arguments]
         run_id = ""
-    if not has_reference(list(arguments)):  # a mistake is named without a run, too
+    changes_entries = any(isinstance(value, EntryChanges) for value in from_arguments(arguments).values())
+    if not (has_reference(list(arguments)) or changes_entries):  # a mistake is named without a run, too
         given_values(arguments)
     if not (address or owner) and (club := _club(run_id)) is not None:
         return _ask_club(club, arguments, console, asks=asks)

@@ -32,12 +32,17 @@ from tessera import runs
 from tessera.own_parts import prepared
 
 
+def with_job_cluster(config: RunConfig) -> RunConfig:
+    """Return the config with the Ray cluster that the job starts. Raises ConfigError if it names another."""
+    if config.ray.address not in ("", SLURM):
+        raise ConfigError("ray.address: the job starts its own Ray cluster, so leave this setting out.")
+    return dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=SLURM))
+
+
 def train_in_job(config: RunConfig, command_line: str, console: Console) -> int:
     """Train on a Ray cluster of the job's nodes, and return the exit code. Raises ValueError."""
     job_id()
-    if config.ray.address not in ("", SLURM):
-        raise ConfigError("ray.address: the job starts its own Ray cluster, so leave this setting out.")
-    config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=SLURM))
+    config = with_job_cluster(config)
     notify = _printer(console)
     watcher = runs.command_watcher(config, console)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import shlex
-import sys
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 
@@ -15,8 +14,8 @@ from rich.console import Console
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from checkpoint.storage.written_paths import meant_path
-from orchestrator.config.loading import as_settings, as_yaml, load
-from orchestrator.config.paths import check_outside_job
+from orchestrator.config.job_files import check_outside_job
+from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.shard_writer import COPYING, Progress, Written, write_shards
@@ -25,7 +24,9 @@ from orchestrator.export.text_stream import without_control_codes
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.preparation.data_summary import reading_lines
 from orchestrator.telemetry.format.text import count, size
+from tessera.dry_run import check_preparation, print_settings
 from tessera.own_parts import prepared
+from tessera.runs import check_address
 
 LINE_BYTES = 10**8
 """The bytes of text, between two lines of progress in a log."""
@@ -51,18 +52,19 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
     url = meant_path(options.url, "URL")
     if config.data.source == NO_CORPUS or not url.strip():
         raise ConfigError("tokenize needs a SOURCE to read and a URL to write to.")
+    check_outside_job("URL", url)
     if options.dry_run:
-        sys.stdout.write(as_yaml(config, values_of=as_settings))
-        return 0
-    if (path := local_path(url)) is not None:
-        check_outside_job("URL", url, str(absolute_path(path, "URL")), "Ray deletes after the job")
-    config = replace(config, telemetry=replace(config.telemetry, output="~"))  # it writes no report, also in a Ray job
+        check_preparation(config)
+        if config.ray.address:
+            check_address(config)
+        return print_settings(config)
+    path = local_path(url)
     columns = progress.BarColumn(), progress.TaskProgressColumn(), progress.TimeRemainingColumn()
     text = progress.TextColumn("{task.description}")
     logged = Progress("")
     try:
         bar = progress.Progress(text, *columns, console=console, transient=True, disable=not console.is_terminal)
-        data = prepared(config).data
+        data = prepared(config, places=()).data
         if data.tokenizer == "bytes":  # token ids may come without a tokenizer
             data = replace(data, num_ids=data.num_ids or config.model.vocab_size)
         with _workers(config) as workers, bar:

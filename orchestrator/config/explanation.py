@@ -15,8 +15,9 @@ PAGE_HEAD = """# Settings
 
 A run config is a YAML file with these sections. `tessera config train` also prints the allowed values of a section or
 a setting, and `--dry-run` prints a run's settings. On the command line, settings are written as
-`section.key=value`, and `section.key=` empties one. Relative paths start at the folder in which the command runs,
-also if participants run elsewhere. A value may refer to another setting or to an environment variable:
+`section.key=value`, and `section.key=` empties one. `data.mix.0.weight=5` changes one entry of a list.
+Relative paths start at the folder in which the command runs.
+A value may refer to another setting or to an environment variable:
 `${train.steps}`, `${oc.env:HOME}`. A reference to a value that is only decided at the start, such as an empty `run_id`,
 is refused. `???` marks a value that a later file or the command line must give. `tessera host` and `join` change some
 defaults.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,8 +13,10 @@ from typing import Any, TypeAlias
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from checkpoint.storage.written_paths import file_url_path
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.dict_configs import plain_settings
+from orchestrator.config.entry_changes import EntryChange, EntryChanges, check_index, split_entry_key
 from orchestrator.config.option_values import read_options
 from orchestrator.config.references import check_references
 from orchestrator.config.run_config import ConfigError
@@ -80,7 +83,7 @@ def from_file(path: str) -> Given:
 
 def _check_slips(path: str) -> None:
     slip = ""
-    file = Path(path).expanduser()
+    file = Path(file_url_path(path)).expanduser()
     with contextlib.suppress(OSError, ValueError):
         slip = first_slip(read_yaml_text(file)) if file.is_file() else ""  # a pipe cannot be read again
     if slip:
@@ -96,7 +99,9 @@ def from_mapping(nested: Mapping[str, Any], source: str = "The config") -> Given
     """Return the settings in nested sections. Raises ConfigError."""
     given: Given = {}
     for key, value in _flat(plain_settings(nested) if isinstance(nested, DictConfig) else nested):
-        if key in given:  # as `train.steps` and in the section `train`
+        if key in given and isinstance(value, EntryChanges):
+            value = value.after(key, given[key])
+        elif key in given:  # as `train.steps` and in the section `train`
             raise ConfigError(f"{source} has {key} twice.")
         given[key] = value
     return given
@@ -106,24 +111,31 @@ def from_argument(text: str) -> Given:
     """Return the settings in an argument such as `train.steps=20`. Raises ConfigError.
 
     The value of a text setting is taken as it is, without quotes around it. Only lists and whole sections are read as
-    YAML: `faults=[a, b]`.
+    YAML: `faults=[a, b]`. A key such as `data.mix.0.weight` gives `EntryChanges` for `data.mix`.
     """
     key, equals, value = text.partition("=")
     if not equals:
         raise ConfigError(f"Cannot read {quoted(text)}. Write settings as section.key=value.")
     key = key.strip()
+    if (entry := split_entry_key(key)) is not None and _is_in_mapping(*entry):
+        return dict(_flat({key: _parsed(key, value)}))  # only its quotes tell a text from a number
     if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
         value = value[1:-1]
-    return dict(_flat({key: _parsed(key, value) if key in sections() and not value.startswith("${") else value}))
+    return from_mapping({key: _parsed(key, value) if key in sections() and not value.startswith("${") else value})
 
 
 def _flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield (key, value) of each setting in nested sections. Raises ConfigError for an unknown one."""
     for name, value in nested.items():
         key = f"{prefix}{name}"
-        if (known := NEW_NAMES.get(key, key)) in settings():
+        if isinstance(value, EntryChanges):  # read already
+            yield key, value
+        elif (entry := split_entry_key(key)) is not None:
+            yield entry[0], EntryChanges((EntryChange(entry[1], _unmarked(_entry_value(*entry, value))),))
+        elif (known := NEW_NAMES.get(key, key)) in settings():
             yield key, _unmarked(_written_value(settings()[known], value))
         elif key not in sections():
+            _check_spaces(prefix.rstrip("."), {name: value})
             raise ConfigError(unknown_setting(key))
         elif isinstance(value, dict):
             yield from _flat(value, f"{key}.")
@@ -135,6 +147,38 @@ def _flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, An
             example = next(setting for setting in settings() if setting.startswith(f"{key}."))
             raise ConfigError(
                 f"{key}={quoted(value)} is not possible: {key} is a section with settings such as {example}."
+            )
+
+
+def _is_in_mapping(key: str, path: tuple[str, ...]) -> bool:
+    """Whether a path inside a setting leads into a mapping of any content."""
+    field = settings().get(f"{key}[].{path[1]}") if path[2:] else None
+    return (field or settings()[key]).value_type is dict
+
+
+def _entry_value(key: str, path: tuple[str, ...], value: Any) -> Any:
+    """Return the value for a place inside a list or a mapping, as its type can read it. Raises ConfigError."""
+    if settings()[key].value_type is list:
+        check_index(key, path)
+    if _is_in_mapping(key, path):
+        return read_options(".".join([key, *path]), value)
+    if not dataclasses.is_dataclass(settings()[key].entry_type):
+        return value
+    if len(path) == 1:
+        return _entry(key, _parsed(key, value) if isinstance(value, str) and value.lstrip()[:1] == "{" else value)
+    field = settings().get(f"{key}[].{path[1]}")
+    if field is None:
+        raise ConfigError(unknown_setting(f"{key}[{path[0]}].{path[1]}"))
+    return value if path[2:] else _written_value(field, value)
+
+
+def _check_spaces(place: str, entry: Mapping[Any, Any]) -> None:
+    """Raise ConfigError for `{a:1}` and `{a=1}`, which YAML reads as a name without a value."""
+    for name, value in entry.items():
+        if value is None and re.search(r"[:=]", str(name)):
+            raise ConfigError(
+                f"{place or 'The config'} has {quoted(name)} as a name without a value. Write {{a: 1, b: 2}}, with a "
+                "space after each colon."
             )
 
 
@@ -213,6 +257,7 @@ def _entry(key: str, entry: Any) -> Any:
     """Return an entry of a list. The values of its mappings have no setting that says their type."""
     if not isinstance(entry, dict):
         return entry
+    _check_spaces(key, entry)
     mappings = {name for name in entry if (one := settings().get(f"{key}[].{name}")) and one.value_type is dict}
     waiting = {name for name in mappings if isinstance(entry[name], str) and has_reference(entry[name])}
     return entry | {name: _mapping(f"{key}[].{name}", entry[name]) for name in mappings - waiting}
@@ -231,7 +276,7 @@ def _mapping(key: str, value: Any) -> Any:
 
 def _read_json(key: str, path: str) -> Any:
     try:
-        found = json.loads(read_small_file(Path(path).expanduser(), MAX_BYTES))
+        found = json.loads(read_small_file(Path(file_url_path(path)).expanduser(), MAX_BYTES))
     except WrongFileError as error:
         raise ConfigError(f"{key}={quoted(path)} {error}. Name a file of JSON.") from None
     except (OSError, ValueError, RecursionError) as error:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cache
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import cache, partial
 from itertools import chain
 from typing import Any
 
@@ -16,6 +17,7 @@ from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.adapter import replaced_by_adapter, with_adapter
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
+from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import (
     Given,
     config_files,
@@ -25,6 +27,7 @@ from orchestrator.config.given import (
     has_reference,
     verbatim,
 )
+from orchestrator.config.job_files import upload_warnings
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.option_values import needs_quotes
 from orchestrator.config.pretrained import check_generic, with_pretrained
@@ -32,8 +35,9 @@ from orchestrator.config.resolution import check_decided, check_filled, is_auto,
 from orchestrator.config.rotary import with_stretched_positions
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import RESULTS, settings
-from orchestrator.config.sources import displaced, merged
+from orchestrator.config.sources import displaced, from_arguments, merged, with_whole_values
 from orchestrator.config.validation import typed, validated
+from orchestrator.config.written_values import written_paths
 from orchestrator.ledger.genesis import settings_hash
 from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.config import wandb_defaults
@@ -65,7 +69,7 @@ def load(
     old = OldSettings()
     sources = [old.renamed(from_file(file), f"The config file {file}") for file in config_files(path)]
     sources += [old.renamed(from_mapping(layer), "The config") for layer in layers]
-    arguments = merged([from_argument(override) for override in overrides])
+    arguments = from_arguments(overrides)
     sources.append(old.renamed(arguments, "The command line"))
     names_codec = any(key.startswith("codec.") for source in sources for key in source)
 
@@ -83,9 +87,24 @@ def load(
         (warn or sys.stderr.write)(old.warning())
     check_generic(config.model)
     check(config)
-    for note in replaced_by_adapter(config, merged(sources)):
+    for note in replaced_by_adapter(config, with_whole_values(merged(sources), defaults)):
         (warn or sys.stderr.write)(f"tessera: warning: {note.sentence}.\n")
+    for sentence in upload_warnings(_data_sources(config)):
+        (warn or sys.stderr.write)(f"tessera: warning: {sentence}\n")
     return config
+
+
+def _data_sources(config: RunConfig) -> list[tuple[str, str]]:
+    """Return each setting that may name a folder or a pattern of data, with its value."""
+    data = config.data
+    return [
+        *([(f"data.mix[{number}].source", one.source) for number, one in enumerate(data.mix)]),
+        ("data.source", "" if data.mix else data.source),
+        ("data.validation", data.validation),
+        ("data.replay", data.replay),
+        *(("data.ordinary", source) for source in data.ordinary),
+        *(("telemetry.eval_tasks", source) for source in config.telemetry.eval_tasks),
+    ]
 
 
 def _settled(
@@ -96,7 +115,7 @@ def _settled(
     A setting that refers to a derived value is left out of the first pass. Later passes give it the value that the pass
     before has derived, until nothing changes.
     """
-    own = merged(sources)
+    own = with_whole_values(merged(sources), defaults)
     literal = {key: value for key, value in own.items() if not has_reference(value)}
     unused = displaced(sources, literal)  # their references need not exist
     own = {key: value for key, value in own.items() if key not in unused}
@@ -138,7 +157,8 @@ def plain_values(written: Given, keys: Collection[str]) -> Given:
 
     References are replaced as `load` does it. Raises ConfigError.
     """
-    wanted = {key: written[key] for key in keys if key in written}
+    wanted = with_whole_values({key: written[key] for key in keys if key in written})
+    written = {key: value for key, value in written.items() if not isinstance(value, EntryChanges)} | wanted
     check_filled(wanted)
     if not has_reference(wanted):
         return wanted
@@ -156,6 +176,18 @@ def given_keys(
     """Return the keys of the settings that these sources of `load` name. The planner may choose the others."""
     sources = (*map(from_file, config_files(path)), *map(from_mapping, layers), *map(from_argument, overrides))
     return frozenset(key for source in sources for key in OldSettings().renamed(source, "The config"))
+
+
+def paths_in_sources(
+    path: str | Sequence[str] | None, overrides: Sequence[str], layers: Sequence[Mapping[str, Any]] = ()
+) -> Iterator[str]:
+    """Yield the paths that these sources of `load` name, as far as they can be read."""
+    readers = [partial(from_file, file) for file in config_files(path)]
+    readers += [partial(from_mapping, layer) for layer in layers]
+    readers += [partial(from_argument, override) for override in overrides]
+    for read in readers:
+        with contextlib.suppress(ConfigError):
+            yield from written_paths(read())
 
 
 def _composed(given: Given) -> RunConfig:

@@ -4,25 +4,69 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from pathlib import Path
+from collections.abc import Collection
+from operator import attrgetter
 
-from checkpoint.storage.urls import is_same_folder, local_path
+from checkpoint.storage.urls import is_same_folder, local_path, writes_atomically
 from checkpoint.storage.user_folders import absolute_path
+from orchestrator.config.job_files import DELETED, check_outside_job
+from orchestrator.config.resolution import values_by_key
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.written_values import written_paths
 from orchestrator.data.config import NAMED_SOURCES, is_hub_name
+from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.config import is_task_name
 from sharding.local_config import LocalConfig
 from sharding.pretrained.hub import is_folder
 
-JOB_FILES = "runtime_resources"
-"""Ray unpacks the working directory of a job below a folder of this name, which all users of the machine can read. It
-deletes the files after the job."""
+REPORT = ("telemetry.output",)
+OF_A_RUN = (
+    *REPORT,
+    *("checkpoint.url", "public.page", "mesh.rendezvous", "limits.state_dir"),
+    *("mesh.invitation_dir", "public.accounts", "serve.keys_file"),
+)
+"""The settings with places that must outlast a run."""
+_REASONS = {
+    "mesh.invitation_dir": "others can read",
+    "public.accounts": "is a copy that no edit reaches",
+    "serve.keys_file": "is a copy that no edit reaches",
+}
+
+
+def check_places(config: RunConfig, keys: Collection[str]) -> None:
+    """Raise ConfigError if one of these settings of `OF_A_RUN` names a place that would not keep what a run needs."""
+    for key in keys:
+        place: str = attrgetter(key)(config)
+        if key == "public.accounts":
+            place = place.removeprefix("list:") if place.startswith("list:") else ""
+        if key == "telemetry.output":
+            place = place or "."
+        check_outside_job(key, place, _REASONS.get(key, DELETED))
+        if key == "checkpoint.url" and not writes_atomically(place):
+            raise ConfigError(
+                f"checkpoint.url={shareable(place)} is neither a folder nor a bucket, so a crash could leave half a "
+                "file there. Name a mounted folder, or a URL with s3://, gs:// or az://."
+            )
+
+
+def check_protocols(config: RunConfig) -> None:
+    """Raise ConfigError for a URL of a kind that fsspec does not know."""
+    import fsspec
+
+    for url in written_paths(values_by_key(config)):
+        protocol = url.partition("://")[0].rpartition("::")[2]
+        if (
+            local_path(url) is None
+            and "://" in url
+            and protocol not in (*fsspec.available_protocols(), *fsspec.registry)
+        ):
+            raise ConfigError(f"{shareable(url)} is a URL of an unknown kind: fsspec has no protocol {protocol!r}.")
 
 
 def with_absolute_paths(config: RunConfig) -> RunConfig:
     """Return the config with all relative paths completed by the working directory. URLs stay as they are.
 
-    Raises ValueError for a path that cannot be used, and ConfigError for outputs that Ray would delete.
+    Raises ValueError for a path that cannot be used.
     """
     data = config.data
     mesh = config.mesh
@@ -74,10 +118,6 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             resume=_absolute_url(checkpoint.resume, "checkpoint.resume"),
         ),
     )
-    check_outside_job("telemetry.output", telemetry.output, absolute.telemetry.output, "Ray deletes after the job")
-    check_outside_job("checkpoint.url", checkpoint.url, absolute.checkpoint.url, "Ray deletes after the job")
-    check_outside_job("public.page", config.public.page, absolute.public.page, "Ray deletes after the job")
-    check_outside_job("mesh.invitation_dir", mesh.invitation_dir, absolute.mesh.invitation_dir, "others can read")
     return with_one_spelling(absolute)
 
 
@@ -93,9 +133,7 @@ def _absolute_list(accounts: str) -> str:
     kind, _, file = accounts.partition(":")
     if kind != "list" or not file:
         return accounts
-    path = _absolute_folder(file, "public.accounts")
-    check_outside_job("public.accounts", accounts, path, "is a copy that no edit reaches")
-    return f"list:{path}"
+    return f"list:{_absolute_folder(file, 'public.accounts')}"
 
 
 def _absolute_corpus(source: str) -> str:
@@ -134,12 +172,3 @@ def _absolute_url(url: str, key: str) -> str:
     if not url or url.startswith("file:///") or (path := local_path(url)) is None:
         return url
     return str(absolute_path(path, key))
-
-
-def check_outside_job(key: str, given: str, path: str, reason: str) -> None:
-    """Raise ConfigError if a path is in the working directory of a Ray job, which `reason` describes."""
-    if JOB_FILES in Path(path).parts:
-        raise ConfigError(
-            f"{key}={given} is in the working directory of a Ray job, which {reason}. Use an absolute path, or one "
-            "that begins with ~/."
-        )

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from orchestrator.config.given import MISSING, Given
-from orchestrator.config.settings import sections
+from orchestrator.config.entry_changes import EntryChanges
+from orchestrator.config.given import MISSING, Given, from_argument
+from orchestrator.config.settings import sections, settings
 from orchestrator.config.written_values import NOTHING
 
 
@@ -14,9 +15,27 @@ def merged(sources: Sequence[Mapping[str, Any]]) -> Given:
     """Return the settings of all sources, of which later ones win. As in omegaconf, `???` replaces no value."""
     given: Given = {}
     for source in sources:
-        given |= {key: value for key, value in source.items() if value != MISSING or key not in given}
+        for key, value in source.items():
+            if isinstance(value, EntryChanges) and key in given:
+                given[key] = value.after(key, given[key])
+            elif value != MISSING or key not in given:
+                given[key] = value
     filled = {key.partition(".")[0] for key in given if "." in key}
     return {key: value for key, value in given.items() if key not in filled or key not in sections()}
+
+
+def from_arguments(arguments: Iterable[str]) -> Given:
+    """Return the settings of several `key=value` arguments. Raises ConfigError."""
+    return merged([from_argument(argument) for argument in arguments])
+
+
+def with_whole_values(given: Given, defaults: Mapping[str, Any] | None = None) -> Given:
+    """Return merged settings in which changes of entries that no source has are applied to the defaults."""
+    whole = dict(given)
+    for key, value in given.items():
+        if isinstance(value, EntryChanges):
+            whole[key] = value.after(key, (defaults or {}).get(key, settings()[key].default))
+    return whole
 
 
 def displaced(sources: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> set[str]:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import re
-from difflib import SequenceMatcher
+from difflib import SequenceMatcher, get_close_matches
 
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.settings import sections, user_settings
@@ -122,6 +122,12 @@ def unknown_setting(key: str) -> str:
         return f"{key} is now called {RENAMED[key]}."
     section, _, name = key.rpartition(".")
     name = name.strip().lower().replace("-", "_")
+    if section.endswith("]"):  # a setting of the same name elsewhere would change something else
+        prefix = f"{section.rpartition('[')[0]}[]."
+        fields = [known.removeprefix(prefix) for known in user_settings() if known.startswith(prefix)]
+        close = get_close_matches(name, fields, n=1, cutoff=MIN_SIMILARITY)
+        advice = f"Did you mean {section}.{close[0]}?" if close else f"Use one of: {', '.join(fields)}."
+        return f"Unknown setting {quoted(key)}. {advice}"
     if name in OTHER_MEANINGS:
         return f"Unknown setting {quoted(key)}. {OTHER_MEANINGS[name]}."
     same = [known for known in user_settings() if known.endswith(f".{name}") and "[" not in known]

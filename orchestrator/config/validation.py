@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from orchestrator.config.given import Given, Verbatim, nested_sections
+from orchestrator.config.given import Given, nested_sections
 from orchestrator.config.resolution import check_filled, resolved, values_by_key
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import settings
@@ -33,13 +33,15 @@ def validated(given: Given) -> RunConfig:
 
 def typed(given: Given) -> RunConfig:
     """Return the config of settings whose references are replaced. Raises ConfigError with a line for each mistake."""
-    values = {key: meant_value(key, value, is_own=not isinstance(value, Verbatim)) for key, value in given.items()}
+    values = {key: meant_value(key, value) for key, value in given.items()}
     if str(values.get("train.seq_len")).strip().lower() == "auto":
         del values["train.seq_len"]
         values["train.auto_seq_len"] = True
     if str(values.get("train.steps")).strip().lower() == "auto":
         del values["train.steps"]
         values["train.auto_steps"] = True
+    if values.get("data.mix") and values.get("data.source") == "":  # emptied to make room for the mix
+        del values["data.source"]
     try:
         return _Validated.model_validate({"config": nested_sections(values)}).config
     except ValidationError as error:
@@ -63,7 +65,7 @@ def _message(place: tuple[int | str, ...], value: Any) -> str:
     key = "".join("[]" if isinstance(part, int) else f".{part}" for part in place).removeprefix(".")
     setting = settings().get(key)
     if setting is None:
-        return unknown_setting(key)
+        return unknown_setting(shown)
     if value == "":
         return f"{shown} is empty. It must be {setting.allowed}."
     meant = get_close_matches(str(value).lower(), setting.choices, n=1, cutoff=0.7)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator, Mapping
 from decimal import Decimal
 from typing import Any
 
-from checkpoint.storage.written_paths import UnusableFolderError, meant_path
+from checkpoint.storage.written_paths import UnusableFolderError, file_url_path, meant_path
+from orchestrator.config.given import Verbatim
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import Setting, settings
 from orchestrator.config.suggestions import quoted
@@ -26,8 +28,10 @@ PATHS = frozenset(
             "data.chat_template",
         ),
         *("local.offload_dir", "local.overrides[].offload_dir", "data.mix[].source"),
+        *("limits.state_dir", "public.page", "serve.keys_file", "serve.draft_model"),
     }
 )
+LISTS_OF_PATHS = ("data.ordinary", "telemetry.eval_tasks")
 NOTHING = ("none", "null", "nil", "undefined", "false", "no", "off")
 SOMETHING = ("true", "yes", "on")
 IN_THOUSANDS = ("model.rope_theta", "data.mix[].weight")
@@ -40,13 +44,9 @@ def meant_value(key: str, value: Any, *, is_own: bool = True) -> Any:
     is_own: whether this machine's user has written it. Only then are variables replaced.
     """
     setting = settings().get(key)
+    is_own = is_own and not isinstance(value, Verbatim)
     if isinstance(value, list):
-        return [
-            {name: meant_value(f"{key}[].{name}", one, is_own=is_own) for name, one in entry.items()}
-            if isinstance(entry, dict)
-            else entry
-            for entry in value
-        ]
+        return [_meant_entry(key, entry, is_own=is_own) for entry in value]
     if isinstance(value, dict):  # with plain texts, whoever has written them
         return json.loads(json.dumps(value, default=str))
     if setting is None or not isinstance(value, str):
@@ -58,6 +58,24 @@ def meant_value(key: str, value: Any, *, is_own: bool = True) -> Any:
     if setting.value_type is float and (setting.unit or key in IN_THOUSANDS):
         check_point(key, value)
     return whole_number(key, value) if setting.value_type is int else value
+
+
+def _meant_entry(key: str, entry: Any, *, is_own: bool) -> Any:
+    if isinstance(entry, dict):
+        return {name: meant_value(f"{key}[].{name}", one, is_own=is_own) for name, one in entry.items()}
+    if key in LISTS_OF_PATHS and isinstance(entry, str) and is_own and not isinstance(entry, Verbatim):
+        return _meant_path(entry, key)
+    return entry
+
+
+def written_paths(given: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the paths and URLs in settings by key. Some may be names, such as that of a model on the Hub."""
+    for key, value in given.items():
+        for entry in value if isinstance(value, list) else [value]:
+            if isinstance(entry, dict):
+                yield from written_paths({f"{key}[].{name}": one for name, one in entry.items()})
+            elif isinstance(entry, str) and (key in PATHS or key in LISTS_OF_PATHS):
+                yield file_url_path(entry)
 
 
 def check_point(key: str, text: str) -> None:
@@ -86,7 +104,11 @@ def _path(setting: Setting, text: str) -> str:
         return NO_CORPUS if setting.key == "data.source" else ""
     if word in NOTHING + SOMETHING:
         raise ConfigError(f"{setting.key}={text} must be a path. For one of this name, write ./{text}.")
+    return _meant_path(text, setting.key)
+
+
+def _meant_path(text: str, key: str) -> str:
     try:
-        return meant_path(text, setting.key)
+        return meant_path(text, key)
     except UnusableFolderError as error:
         raise ConfigError(str(error)) from None

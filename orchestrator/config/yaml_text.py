@@ -11,6 +11,7 @@ from typing import Any
 
 import yaml
 
+from checkpoint.storage.written_paths import file_url_path
 from orchestrator.config.run_config import ConfigError
 
 MAX_BYTES = 4 << 20
@@ -109,7 +110,7 @@ def read_config_file(path: str, *, marks: bool = False) -> dict[str, Any]:
     if not path:
         raise ConfigError("--config is empty. Give the path of a config file, or leave it out to use the defaults.")
     try:
-        content = read_yaml_text(Path(os.path.expanduser(path)))
+        content = read_yaml_text(Path(os.path.expanduser(file_url_path(path))))
     except FileNotFoundError:
         raise ConfigError(f"The config file {path} does not exist.") from None
     except IsADirectoryError:

@@ -10,11 +10,11 @@ from typing import Any
 
 import yaml
 
-from orchestrator.config.given import from_argument
+from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.resolution import resolved_early
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.sources import merged
+from orchestrator.config.sources import from_arguments
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.names import run_name
 from orchestrator.saved.choice import MODELS
@@ -59,7 +59,8 @@ def load_quickstart(files: Sequence[str], settings: Sequence[str]) -> Quickstart
 
 def _layers_needed(settings: Sequence[str]) -> int:
     """Return the fewest layers with which the layout on the command line is possible. `load` judges wrong values."""
-    values = resolved_early(merged([from_argument(setting) for setting in settings]))
+    given = from_arguments(settings)
+    values = resolved_early({key: one for key, one in given.items() if not isinstance(one, EntryChanges)})
     for numbers in (values.get("layout.layers_per_stage"), [values.get("layout.stages")]):
         if isinstance(numbers, list) and numbers and all(str(number).isdecimal() for number in numbers):
             return sum(map(int, numbers))

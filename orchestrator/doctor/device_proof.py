@@ -24,6 +24,7 @@ from pathlib import Path
 from rich.console import Console
 
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.job_files import uploaded_path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.doctor import bus_trial
 from orchestrator.doctor.machine import has_nvidia_gpu, may_have_cards
@@ -69,6 +70,10 @@ def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
     text = json.dumps(report, indent=1) + "\n"
     if as_json:
         sys.stdout.write(text)
+    if uploaded_path(REPORT):
+        if not as_json:
+            console.print("Ray deletes the files of a job, so none is written. --json prints the results.")
+        return int(not passed)
     with atomic_write(REPORT.absolute()) as file:
         file.write(text.encode())
     if not as_json:

@@ -16,6 +16,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
+from orchestrator.config.job_files import check_outside_job, upload_warnings, uploaded_path
 from orchestrator.evaluation.file_loss import FILE_WINDOW, FileLoss
 from orchestrator.evaluation.grants import read_grant
 from orchestrator.evaluation.subjects import Advance, Subject
@@ -32,6 +33,8 @@ OWN = "The model"
 def eval_command(options: argparse.Namespace, console: Console) -> int:
     """Evaluate, and return the exit code. Raises ValueError, OSError."""
     _check(options)
+    for sentence in upload_warnings(("--file", file) for file in options.file):
+        sys.stderr.write(f"tessera: warning: {sentence}\n")
     where = {"device": options.device, "dtype": options.dtype}
     with contextlib.ExitStack() as stack:
         if options.run is None:
@@ -47,7 +50,10 @@ def eval_command(options: argparse.Namespace, console: Console) -> int:
         for figure in figures:
             table.add_row(*(Text(without_control_codes(cell)) for cell in figure.cells))
         console.print(table)
-    if folder := Path(options.report) if options.report else target.report:
+    folder = Path(options.report) if options.report else target.report
+    if folder and uploaded_path(folder):
+        _say(f"The figures are not added to {folder}, which Ray deletes after the job. --report names another copy.")
+    elif folder:
         _add_to_report(folder, figures)
     return 0
 
@@ -61,6 +67,7 @@ def _check(options: argparse.Namespace) -> None:
         raise ValueError("Say what to measure: --file for the loss on your texts, or --tasks for tasks of lm-eval.")
     if options.tasks and importlib.util.find_spec("lm_eval") is None:
         raise ValueError("--tasks needs lm-evaluation-harness: install the extra `eval`, or `pip install lm-eval`.")
+    check_outside_job("--report", options.report)
     if options.report and not (Path(options.report) / REPORT).is_file():
         raise ValueError(f"--report {options.report} is not the folder of a run's report.")
 

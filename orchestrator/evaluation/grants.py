@@ -15,6 +15,7 @@ from actors.serving.requests import MAX_ACCOUNT
 from checkpoint.load import load_keys
 from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.export.places import find_checkpoint
 from orchestrator.saved.changed_settings import saved_settings
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError, played_keys
@@ -35,6 +36,7 @@ def read_grant(path: Path) -> Grant:
 
 def grant_command(options: argparse.Namespace, console: Console) -> int:
     """Sign the grant with the terms of the command line, and say whether it is complete. Raises ValueError, OSError."""
+    check_outside_job("--file", options.file)
     found = find_checkpoint(options.store, options.commit)
     manifest = found.manifest
     path = Path(options.file).expanduser()

@@ -13,6 +13,7 @@ from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
 from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.urls import local_path
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.telemetry.format.text import size
 
 UNFINISHED = ".tessera-unfinished"
@@ -42,9 +43,10 @@ class ExportError(ValueError):
 
 
 def local_folder(place: str) -> Path:
-    """Return the folder that a path or a URL names. Raises ExportError."""
+    """Return the folder that a path or a URL names. Raises ValueError, also for one that Ray would delete."""
     if not (path := local_path(place)):
         raise ExportError(f"{place!r} is no folder of this machine. Export to one, and upload it.")
+    check_outside_job("FOLDER", place)
     return Path(path)
 
 

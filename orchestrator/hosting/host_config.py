@@ -13,7 +13,7 @@ from actors.transport.connections.proxy import use_proxy
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.loading import given_keys, load, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.sources import merged
+from orchestrator.config.sources import from_arguments, merged, with_whole_values
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import DECLARED, DEFAULT_ID, FILE, Training, is_stray
 from orchestrator.hosting.folder.settings import DEFAULTS
@@ -26,7 +26,7 @@ _ANOTHER = f"To found another club, add run_id={DEFAULT_ID} or any other name."
 
 def settings_in(path: str | Sequence[str] | None) -> dict[str, Any] | None:
     """Return the settings in a command's config files; None if it has none. Raises ConfigError."""
-    return merged([from_file(file) for file in config_files(path)]) if path else None
+    return with_whole_values(merged([from_file(file) for file in config_files(path)])) if path else None
 
 
 def remembered_for(
@@ -37,7 +37,7 @@ def remembered_for(
     A command with a config file or a shared setting stands alone, unless it `continues`. Labs' jobs name no config
     file, so theirs go on from the club's settings, and a changed one is refused later, with advice.
     """
-    named = {key: value for one in arguments for key, value in from_argument(one).items()}
+    named = from_arguments(arguments)
     run_id = _run_id([settings_in(path) or {}, named])
     stands_alone = not continues and bool(path or any(is_decided(key) for key in named.keys() - {"run_id"}))
     if not run_id and any(folder.parent.name == DEFAULT_ID for folder in _hosted("")):
@@ -147,7 +147,7 @@ def host_config(
     """
     earlier: list[dict[str, Any]] = []
     if remembered is not None:
-        named = {key: value for one in arguments for key, value in from_argument(one).items()}
+        named = from_arguments(arguments)
         earlier = remembered.layers(settings_in(path), named)
         earlier.insert(0, {"run_id": remembered.folder.parent.name})
         path = None

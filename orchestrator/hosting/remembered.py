@@ -15,6 +15,7 @@ from pydantic import TypeAdapter
 
 from actors.participant.storage.state_dir import joined_folders
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import from_argument, from_mapping
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.yaml_text import read_config_file, read_yaml_text
@@ -91,7 +92,8 @@ class RememberedHost:
             before = _SETTINGS.validate_json((self.folder / HOST_FILES).read_bytes())
         now = before if from_files is None else json.loads(json.dumps(from_files))
         anew = {key: value for key, value in now.items() if key not in before or before[key] != value}
-        dropped = (before.keys() - now.keys()) | (SOURCES if SOURCES & {*anew, *arguments} else set())
+        replaced = {key for key, value in arguments.items() if not isinstance(value, EntryChanges)}
+        dropped = (before.keys() - now.keys()) | (SOURCES if SOURCES & {*anew, *replaced} else set())
         kept = {key: value for key, value in self.settings.items() if key not in dropped}
         return [kept, anew]
 

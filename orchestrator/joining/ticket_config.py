@@ -37,8 +37,9 @@ from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument, verbatim
 from orchestrator.config.home_threads import with_most_cores
 from orchestrator.config.loading import load, plain_values
-from orchestrator.config.paths import with_absolute_paths
+from orchestrator.config.paths import OF_A_RUN, check_places, with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.sources import from_arguments
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.doctor.greeting import Greeter
 from orchestrator.doctor.reachability import reachable
@@ -139,7 +140,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     others = {key: value for key, value in ticket.settings.items() if key not in allowed}
     if foreign := [key for key, value in others.items() if not may_share(NEW_NAMES.get(key, key), value)]:
         raise ConfigError(f"This ticket would change {foreign[0]} on this machine. No honest one does: do not use it.")
-    own = {key: value for setting in settings for key, value in from_argument(setting).items()}
+    own = from_arguments(settings)
     own |= plain_values(own, [*SOURCE, URL, RESUME, "model.pretrained"])
     placeless = {key: value for key, value in ticket.settings.items() if key not in (URL, RESUME)}
     shared = verbatim(with_own_source(placeless, own, ticket.data.tokenizer_hash))
@@ -166,6 +167,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
         model=dataclasses.replace(config.model, vocab_size=known.vocab_size),
         data=dataclasses.replace(data, fingerprint=known.fingerprint, tokenizer_hash=known.tokenizer_hash),
     )
+    check_places(config, OF_A_RUN)
     return with_absolute_paths(config)
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import posixpath
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.s3 import SCHEMES, S3Service
 from checkpoint.storage.s3_keys import error_code
 from checkpoint.storage.store import Store
+from checkpoint.storage.written_paths import file_url_path
 
 INDEX = "index.html"
 SUMMARY = "run.json"
@@ -31,8 +32,7 @@ def page_url(address: str) -> str:
     """Return the folder of a page, given that or what a browser shows as its address."""
     if address.startswith(("http://", "https://", "file://")):
         address = address.partition("#")[0].partition("?")[0]
-    if address.startswith("file://"):
-        address = unquote(address.removeprefix("file://"))
+    address = file_url_path(address)
     folder, name = posixpath.split(address)
     return (folder or ".") if name in (INDEX, SUMMARY) else address
 

@@ -31,6 +31,14 @@ from sharding.limits import allowed_cores
 from sharding.plan.steering import Steering
 
 
+def check_reference(config: RunConfig) -> None:
+    """Raise ConfigError for a setting that one process does not take."""
+    if config.checkpoint.resume:
+        raise ConfigError(
+            "checkpoint.resume: `tessera reference` trains from the beginning. Empty it with `checkpoint.resume=`."
+        )
+
+
 def run_reference_command(
     config: RunConfig, command_line: str, console: Console, watch: Watch | None = None, routes: str = ""
 ) -> int:
@@ -40,10 +48,7 @@ def run_reference_command(
 
     Raises ValueError for a config that cannot be used.
     """
-    if config.checkpoint.resume:
-        raise ConfigError(
-            "checkpoint.resume: `tessera reference` trains from the beginning. Empty it with `checkpoint.resume=`."
-        )
+    check_reference(config)
     news: list[RunEvent] = []
     config = resolve_config(config, console, news.append)
     steering = recorded_steering(routes, config) if routes else config.steering

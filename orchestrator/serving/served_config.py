@@ -11,10 +11,10 @@ from pydantic import TypeAdapter, ValidationError
 
 from actors.interface.serving_setup import with_codec
 from checkpoint.format.errors import IncompatibleError
-from orchestrator.config.given import Given, config_files, from_argument, from_file, verbatim
+from orchestrator.config.given import Given, config_files, from_file, verbatim
 from orchestrator.config.loading import load, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.sources import merged
+from orchestrator.config.sources import from_arguments, merged
 from orchestrator.data.config import NO_CORPUS, is_hub_name
 from orchestrator.export.base_model import base_name, locate_base
 from orchestrator.export.places import Found, find_checkpoint
@@ -67,7 +67,7 @@ def served_config(
         commit: of the checkpoint; None for the newest good one.
         base: where the pretrained model of a fine-tuning is now.
     """
-    arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
+    arguments = from_arguments(overrides)
     given = merged([*map(from_file, config_files(path)), arguments])
     given |= plain_values(given, SOURCE_SETTINGS)
     arguments = {key: given[key] for key in arguments.keys() & given.keys()}

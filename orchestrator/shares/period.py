@@ -16,6 +16,7 @@ from typing import Any, Literal
 from pydantic import NonNegativeInt, TypeAdapter
 
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.shares.lineage import CountedRun
 from orchestrator.verification.served_tokens import KeyUsage
@@ -93,6 +94,7 @@ def read_counted(path: str, runs: Sequence[CountedRun]) -> Counted:
 def save_statement(path: str, statement: Mapping[str, Any]) -> None:
     """Write a new file. An earlier statement is the only record of what was paid, so it stays. Raises ValueError."""
     place = Path(path).expanduser()
+    check_outside_job("--save", path)
     try:
         if place.exists():
             raise ValueError(f"--save {path} exists already. Give each statement a name of its own.")

@@ -20,6 +20,7 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.output.shareable import shareable
 from orchestrator.output.standard_streams import can_ask
 from orchestrator.trustee.by_files import post_answers, read_requests, write_answers, write_requests
@@ -103,6 +104,7 @@ def ask_command(options: argparse.Namespace, console: Console) -> int:
             said = f"refuses: {answer.refusal.rstrip('.')}" if answer.refusal else "gives its key shares"
             say(f"Request {answer.request}: {answer.trustee.name} {said}.")
     if not options.answers:
+        check_outside_job("--out", options.out)
         write_requests(store, path := Path(options.out).expanduser())
         say(
             f"Send {path} to the trustees. Each gives `tessera trustee run` the name of her key, that file, and as "
@@ -221,6 +223,7 @@ def _approve(
             say("Approved.")
             continue
         out = Path(options.out or f"{one.request.code}.{key.name}.approval").expanduser()
+        check_outside_job("--out", out)
         with atomic_write(out, 0o644) as written:
             written.write(approval.to_bytes() + b"\n")
         say(f"Approved. Send {out} to the recipient; it is useless to anybody else.")

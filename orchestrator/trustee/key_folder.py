@@ -23,6 +23,7 @@ from checkpoint.sealing.keys import SECRET_BYTES, PrivateKey
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import absolute_path
+from orchestrator.config.job_files import check_outside_job
 
 OWNER = "owner"
 """Name of the user's own key, by which trustees know the runs of this user."""
@@ -75,6 +76,7 @@ class KeyFolder:
         if not (folder / KEY_FILE).exists():
             if not KEY_NAME.fullmatch(folder.name if "/" in key else key):
                 raise TrusteeError(f"{key[-80:]!r} cannot name a key. Use up to 32 letters, digits, _ and -.")
+            check_outside_job("KEY", key if "/" in key else folder)
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             with _locked(folder):  # a key that replaces another one loses its checkpoints
                 if not (folder / KEY_FILE).exists():

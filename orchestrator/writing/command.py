@@ -14,6 +14,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import Progress
 
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import Document
@@ -37,6 +38,7 @@ def write_command(options: argparse.Namespace, console: Console) -> int:
     """Write the file, and return the exit code. Raises ValueError, OSError."""
     source = Path(options.file).expanduser()
     output = Path(options.output).expanduser() if options.output else source.absolute().with_name(source.stem + ENDING)
+    check_outside_job("--output", output)
     if output.exists() or not output.parent.is_dir():
         problem = "exists, and may have your edits" if output.exists() else "is in no folder that exists"
         raise ValueError(f"{output} {problem}. Name another file with --output.")

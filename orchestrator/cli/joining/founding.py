@@ -10,6 +10,7 @@ from pathlib import Path
 from rich.console import Console
 
 from orchestrator.config.given import from_argument
+from orchestrator.config.job_files import check_folder_outside_job
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training
@@ -58,6 +59,7 @@ def with_founding_options(options: argparse.Namespace) -> argparse.Namespace:
     if not founds(options):
         return options
     _check_options(options)
+    check_folder_outside_job("host --sites" if options.sites else "host --found")
     settings = [word for word in words if "=" in word and not Path(word).exists()]
     files = [word for word in words if word not in settings]
     return argparse.Namespace(**{**vars(options), "found": files, "set": [*options.set, *settings]})
@@ -117,6 +119,7 @@ def _cut_anew(
 def declare_command(options: argparse.Namespace, settings: Sequence[str], console: Console) -> int:
     """Run `tessera join --sites`, and return the exit code. Raises ValueError, OSError."""
     _check_options(options)
+    check_folder_outside_job("join --sites")
     texts = read_tickets(options.ticket_file) if options.ticket_file else []
     if is_ticket(options.ticket):
         texts.append(options.ticket)

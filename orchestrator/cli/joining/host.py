@@ -25,6 +25,7 @@ from orchestrator.hosting.system import CommandSystem
 from orchestrator.joining.background import service_unit
 from tessera import runs
 from tessera.club_system import ThisMachine
+from tessera.dry_run import check_run
 from tessera.own_parts import prepared
 
 
@@ -66,6 +67,8 @@ def host_command(
         config = plain
         given |= {"codec.name"}  # the jobs remember it
     training = training_of(config, asked)
+    if options.dry_run:
+        check_run("host", config)
     if options.dry_run or options.service:
         sys.stdout.write(service_unit(config.run_id) if options.service else as_yaml(config, values_of=as_settings))
         return 0

@@ -21,6 +21,7 @@ from actors.steps.consensus.contributors import public_name
 from actors.transport.security.vouchers import Delegate
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path, checked_name
+from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.folder.host_record import Training
 from orchestrator.output.plain_names import visible
@@ -37,6 +38,7 @@ CONFIRM_S = 30.0
 def delegate(run_id: str, name: str, out: str, owner: str, console: Console, *, separate: bool = False) -> int:
     """Write a delegate's key into the new folder `out`; return the exit code. Raises ConfigError."""
     folder = absolute_path(out or name, "--out")
+    check_outside_job("--out", out or name)
     try:
         Delegate.create(load_owner(run_id, owner, "name delegates"), name, run_id, folder, separate=separate)
     except (IdentityError, OSError) as error:

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import array
 import dataclasses
+import hashlib
 import io
 import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import accumulate
+from pathlib import Path
 from typing import BinaryIO
 
+from checkpoint.storage.job_folders import upload_root
 from checkpoint.storage.urls import open_place
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.encodings import check_encoding
 from orchestrator.data.corpus.export_files import ratings_path, read_ratings
-from orchestrator.data.corpus.file_search import Listing, find_files, list_files
+from orchestrator.data.corpus.file_search import FoundFile, Listing, find_files, list_files
 from orchestrator.data.corpus.formats import TEXT, check_archive, check_name, is_its_document, read_file
 from orchestrator.data.corpus.messenger_files import NoAnswersError
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading
@@ -96,7 +99,7 @@ class TextFiles:
                 if not file.mark:
                     return None
                 if file.size:  # the log of a run is empty at first, and then left out
-                    running.add(f"{file.path} {file.size} {file.mark}")
+                    running.add(_identity(file, is_local=self._listing.remote is None))
                 if ratings := self._ratings(file.path):
                     running.add(ratings)
         return running.hex()
@@ -154,6 +157,24 @@ class TextFiles:
             return None if os.read(handle, 1) else content
         finally:
             os.close(handle)
+
+
+def _identity(file: FoundFile, *, is_local: bool) -> str:
+    """Return what stands for a file in a stamp.
+
+    After any edit of a project, Ray unpacks all of it anew, to another folder. Its files are therefore known by their
+    content, of which an upload has a few hundred megabytes at most.
+    """
+    root = upload_root(file.path) if is_local else None
+    if root is None:
+        return f"{file.path} {file.size} {file.mark}"
+    return f"uploaded {Path(file.path).relative_to(root)} {_content_hash(file)}"
+
+
+@lru_cache(1 << 16)  # a start opens its corpus several times
+def _content_hash(file: FoundFile) -> str:
+    with open(file.path, "rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
 
 
 def selected_files(source: str, reading: Reading) -> Listing:

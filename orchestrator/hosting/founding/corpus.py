@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.sources import from_arguments
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.fingerprint import has_same_corpora
@@ -26,7 +26,7 @@ from orchestrator.run.preparation.resolve import resolve_data
 
 def names_corpus(settings: Sequence[str]) -> bool:
     """Whether a lab's settings, as `key=value`, name a copy of the corpus."""
-    own = {key: value for setting in settings for key, value in from_argument(setting).items()}
+    own = from_arguments(settings)
     return bool(SOURCES & own.keys()) and own.get("data.source") != NO_CORPUS
 
 

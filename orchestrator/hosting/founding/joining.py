@@ -17,6 +17,7 @@ from checkpoint.format.seal import key_name
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import plain_values
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.sources import from_arguments, with_whole_values
 from orchestrator.hosting.backup import remember_command, remember_settings
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import FILE, Training
@@ -230,8 +231,9 @@ def _hosts_settings(folder: Path, settings: Sequence[str]) -> dict[str, Any]:
     """Return those of the `host` jobs of a lab that has once hosted its club, with these further ones; else none."""
     if (hosted := RememberedHost.find(folder.parent.name, folder.name)) is None:
         return {}
-    given = {key: value for word in settings for key, value in from_argument(word).items()}
-    return hosted.layers(None, given)[0] | plain_values(given, list(given))
+    given = from_arguments(settings)
+    kept = hosted.layers(None, given)[0]
+    return kept | plain_values(with_whole_values(given, kept), list(given))
 
 
 def check_lab_corpus(

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from actors.transport.security.identity import Owner
-from orchestrator.config.given import from_argument
 from orchestrator.config.loading import as_settings, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import RESULTS
+from orchestrator.config.sources import from_arguments
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.hosting.backup import remember_settings
 from orchestrator.hosting.folder.club_folder import ClubFolder
@@ -97,7 +97,7 @@ def _keep_own_files(club: ClubFolder, training: Training, config: RunConfig, giv
         shutil.copyfile(own_declaration(folder), stored_declaration(training, training.name))
     hosted = RememberedHost.find(training.run_id, training.name)
     own = {key: value for key, value in (hosted.settings if hosted else {}).items() if not is_decided(key)}
-    of_jobs = {key: value for word in remembered_guest(folder, [])[1] for key, value in from_argument(word).items()}
+    of_jobs = from_arguments(remembered_guest(folder, [])[1])
     own |= plain_values(of_jobs, list(of_jobs))
     own |= {key: value for key, value in flat(as_settings(config)) if key in given}
     left_out = RESULTS | (SOURCES if SOURCES & own.keys() else set())

@@ -81,7 +81,7 @@ def resolve_checkpoint(
     config = with_one_spelling(config)
     settings = config.checkpoint
     asked = settings
-    _check_choice(settings)
+    check_choice(settings)
     is_resumed = bool(settings.resume) and not _begins_here(settings)
     if is_resumed and not skip and (claim := _run_to_rejoin(config, report_event, say)) is not None:
         start = CheckpointId.parse(claim.resumed)
@@ -149,7 +149,7 @@ def _goes_on_from_disks(config: RunConfig, claim: RunClaim, report_event: Callab
     return False
 
 
-def _check_choice(settings: CheckpointConfig) -> None:
+def check_choice(settings: CheckpointConfig) -> None:
     """Check that each setting that chooses a checkpoint has an effect."""
     commit = settings.resume_commit
     timeline = settings.resume_timeline

@@ -15,8 +15,10 @@ import ray
 
 from actors.interface.spec import NAMESPACE
 from actors.transport.connections.address import join_address, split_address
-from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.run_config import RunConfig
 from orchestrator.installation.import_path import ROOT
+from orchestrator.run.cluster.address import ClusterUnreachableError as ClusterUnreachableError
+from orchestrator.run.cluster.address import host_and_port
 from orchestrator.run.ending.interrupts import handlers_kept
 from orchestrator.run.local.local_cluster import (
     LocalCluster,
@@ -32,10 +34,6 @@ ANSWER_S = 10.0
 cluster is refused; with more, a user waits longer to hear of a wrong address."""
 CLUSTER_ID_METHOD = "/ray.rpc.NodeInfoGcsService/GetClusterId"
 """What Ray itself calls first when it connects."""
-
-
-class ClusterUnreachableError(ConfigError):
-    """There is no Ray cluster at an address, or it refuses this process. Nothing of a run has been started."""
 
 
 def connect_driver(config: RunConfig, cluster: LocalCluster | None) -> None:
@@ -83,7 +81,7 @@ def connect_to_ray(address: str, source: str, **options: Any) -> None:
     where = f"{address} ({source})"
     needs_token = False
     if address != "auto":
-        needs_token = _check_answers(address, where)
+        needs_token = _check_answers(*host_and_port(address, source), where)
         if not _is_node():  # `ray.init` would wait for a node for a minute
             raise ClusterUnreachableError(
                 f"This machine is not a node of the Ray cluster at {where}. Run this command on one of its nodes, or "
@@ -134,15 +132,11 @@ def _latest_address() -> str:
     return "auto"
 
 
-def _check_answers(address: str, where: str) -> bool:
-    """Check that a Ray cluster answers at `address`; return whether it needs a token.
+def _check_answers(host: str, port: int, where: str) -> bool:
+    """Check that a Ray cluster answers at this port; return whether it needs a token.
 
     Raises ClusterUnreachableError.
     """
-    try:
-        host, port = split_address(address)
-    except ValueError:
-        raise ClusterUnreachableError(f"{where} must be host:port. Ray's port is usually 6379.") from None
     try:
         socket.create_connection((host, port), ANSWER_S).close()
     except OSError as error:

@@ -11,10 +11,11 @@ from typing import Any
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.change_order import MAX_SETTINGS_BYTES
 from orchestrator.config.checks import check_changed_mix, run_shape
-from orchestrator.config.given import from_argument, has_reference
+from orchestrator.config.given import from_argument, has_reference, verbatim
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.resolution import check_filled, resolved, values_by_key
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.sources import from_arguments, with_whole_values
 from orchestrator.config.validation import typed
 from orchestrator.data.config import NO_CORPUS, DataConfig, MixedSource
 from orchestrator.data.fingerprint import covers_blocks
@@ -50,9 +51,11 @@ def given_values(arguments: Sequence[str], current: RunConfig | None = None) -> 
     """
     given: dict[str, Any] = {}
     relative: dict[str, Any] = {}
-    written = {key: value for argument in arguments for key, value in from_argument(argument).items()}
+    values_now = values_by_key(current or RunConfig())
+    mix = [dataclasses.asdict(entry) for entry in values_now["data.mix"]]
+    written = with_whole_values(from_arguments(arguments), values_now | {"data.mix": verbatim(mix)})
     check_filled(written)
-    plain = resolved(written, values_by_key(current or RunConfig()))
+    plain = resolved(written, values_now)
     for argument in arguments:
         key, _, text = argument.partition("=")
         key = key.strip()

@@ -70,14 +70,15 @@ def trustee_keys(trustees: Sequence[str]) -> list[PrivateKey]:
     return [one.key for one in played_keys() if str(one.key.public) in trustees]
 
 
-def check_tasks(config: RunConfig) -> None:
+def check_tasks(config: RunConfig, *, reads_files: bool = True) -> None:
     """Raise ConfigError if the stages would not answer `telemetry.eval_tasks`, or this machine cannot read them."""
     tasks = config.telemetry.eval_tasks
     if not config.serve.while_training:
         raise ConfigError(
             "telemetry.eval_tasks asks the stages while they train, so it needs serve.while_training=true."
         )
-    if missing := [one for one in tasks if os.path.isabs(one) and "*" not in one and not os.path.exists(one)]:
+    missing = [one for one in tasks if os.path.isabs(one) and "*" not in one and not os.path.exists(one)]
+    if missing and reads_files:
         raise ConfigError(f"telemetry.eval_tasks names the file {missing[0]}, which does not exist.")
     needs_harness = any(is_task_name(one) or one.endswith((".yaml", ".yml")) for one in tasks)
     if needs_harness and importlib.util.find_spec("lm_eval") is None:

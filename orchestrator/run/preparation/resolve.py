@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 
 from rich.console import Console
@@ -89,20 +89,30 @@ def resolve_config(
     if not config.site.starts_all:
         run_id, invited = read_invitation(config)
         config = dataclasses.replace(config, run_id=run_id)
-    run_id = config.run_id or resumed_open_run(config) or slurm_run_id(config.ray.address) or job_run_id()
-    config = dataclasses.replace(config, run_id=run_id or run_name())
-    sized = with_data_sizes(config) if config.faults or config.churn else config  # those name steps
-    fault_schedule(sized)
-    joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(sized))
-    started = participant_names(config.run_id, config.layout.founders + joins)
-    check_deepspeed(config.local)
-    check_overrides(config, [member.name for member in invited] or started)
+    config = with_run_id(dataclasses.replace(config, run_id=config.run_id or resumed_open_run(config)))
+    check_schedules(config, invited)
     config = resolve_data(config, console, report_event)
     if console is not None:
         for line in _method_lines(config):
             console.print(line, markup=False, highlight=False, soft_wrap=True)
     _tell([*unused_settings(config), *settings_that_methods_ignore(config)], config, console, report_event)
     return config
+
+
+def with_run_id(config: RunConfig) -> RunConfig:
+    """Return the config with its own run id, with that of its job, or else with a new one."""
+    run_id = config.run_id or slurm_run_id(config.ray.address) or job_run_id()
+    return dataclasses.replace(config, run_id=run_id or run_name())
+
+
+def check_schedules(config: RunConfig, invited: Sequence[Member] = ()) -> None:
+    """Raise ConfigError for a fault, a join or an override that fits no participant, and for DeepSpeed's settings."""
+    sized = with_data_sizes(config) if config.faults or config.churn else config  # those name steps
+    fault_schedule(sized)
+    joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(sized))
+    started = participant_names(config.run_id, config.layout.founders + joins)
+    check_deepspeed(config.local)
+    check_overrides(config, [member.name for member in invited] or started)
 
 
 def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:

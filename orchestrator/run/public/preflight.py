@@ -19,7 +19,7 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.s3 import SCHEMES, S3Service
 from checkpoint.storage.store import Store
-from orchestrator.config.public import NO_INSTALL
+from orchestrator.config.public import NO_INSTALL, PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.corpus.selection import SHARDS_MANIFEST
 from orchestrator.installation.versions import VERSION
@@ -105,9 +105,7 @@ def source_warning(source: str) -> str:
 def page_warnings(config: RunConfig) -> list[str]:
     """Check the settings of the page. Raises ConfigError if it would replace somebody's files."""
     public = config.public
-    parts = urlsplit(public.url)
-    if public.url and not (re.fullmatch(r"https?://[^\s'\"<>@?#]+", public.url) and parts.hostname):
-        raise ConfigError("public.url must be an https:// or http:// URL without credentials, spaces or a query.")
+    check_public_url(public)
     if not public.page:
         return []
     try:
@@ -171,3 +169,10 @@ def is_listening(addresses: Iterable[str]) -> bool:
             connection.recv(1)
         return True
     return False
+
+
+def check_public_url(public: PublicConfig) -> None:
+    """Raise ConfigError if strangers could not be sent to `public.url`."""
+    parts = urlsplit(public.url)
+    if public.url and not (re.fullmatch(r"https?://[^\s'\"<>@?#]+", public.url) and parts.hostname):
+        raise ConfigError("public.url must be an https:// or http:// URL without credentials, spaces or a query.")

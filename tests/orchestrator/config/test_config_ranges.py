@@ -163,7 +163,7 @@ def test_later_sources_override_earlier_ones_and_the_last_preset_fills_the_rest(
         ("steps=3", "Unknown setting steps. Did you mean train.steps?"),
         (
             "emulate.overrides=[{whom: a}]",
-            "Unknown setting emulate.overrides[].whom. Did you mean emulate.overrides[].who?",
+            "Unknown setting emulate.overrides[0].whom. Did you mean emulate.overrides[0].who?",
         ),
         ("train.steps=[1]", "train.steps=[1] must be a whole number"),
     ],

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
 
+from checkpoint.storage.urls import local_path
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -36,9 +38,7 @@ def test_every_relative_path_is_completed_by_the_working_folder(folder: Path) ->
     assert with_absolute_paths(config) == config
 
 
-@pytest.mark.parametrize(
-    "url", ["", "s3://bucket/x", "memory://x", "file:///x", "simplecache::s3://x", "filecache::/x"]
-)
+@pytest.mark.parametrize("url", ["", "s3://bucket/x", "memory://x", "simplecache::s3://x", "filecache::/x"])
 def test_urls_stay_as_they_are(url: str) -> None:
     config = absolute(f"checkpoint.url='{url}'", f"data.source={url or 'stdlib'}", f"data.tokenizer={url or 'bpe'}")
     assert (config.checkpoint.url, config.data.source, config.data.tokenizer) == (url, url or "stdlib", url or "bpe")
@@ -75,19 +75,24 @@ def test_a_pattern_finds_files_in_a_working_folder_with_special_characters(
         assert list(open_corpus(absolute(f"data.source={source}").data)) == [b"text"]
 
 
-def test_outputs_that_ray_deletes_after_a_job_are_refused(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    unpacked = folder / "session_1/runtime_resources/working_dir_files/_ray_pkg_0123"
-    unpacked.mkdir(parents=True)
-    monkeypatch.chdir(unpacked)
-    with pytest.raises(
-        ConfigError, match=r"^telemetry\.output=outputs is in the working directory of a Ray job, which "
-    ):
-        absolute()
-    kept = f"telemetry.output={folder}"
-    with pytest.raises(ConfigError, match=r"^checkpoint\.url=kept is in the working directory of a Ray job"):
-        absolute(kept, "checkpoint.url=kept")
-    with pytest.raises(
-        ConfigError, match=r"^mesh\.invitation_dir=keys is in the working directory of a Ray job, which others "
-    ):
-        absolute(kept, "mesh.invitation_dir=keys")
-    assert absolute(kept, "data.source=a.txt").data.source == f"{unpacked}/a.txt"
+@pytest.mark.parametrize("name", ["my data", "café", "100%", "a%20b", "x#y?z"])
+@pytest.mark.parametrize("host", ["", "localhost"])
+def test_a_file_url_names_the_path_of_which_it_was_made(name, host, folder):
+    url = (folder / name / "x").as_uri().replace("file://", f"file://{host}")
+    keys = ["checkpoint.url", "data.validation", "data.cache", "telemetry.output", "limits.state_dir"]
+    config = absolute(*(f"{key}={url}" for key in keys), f"data.mix=[{{source: '{url}'}}]", f"data.ordinary=['{url}']")
+    found = [*attrgetter(*keys)(config), config.data.mix[0].source, *config.data.ordinary, local_path(url)]
+    assert set(found) == {str(folder / name / "x")}
+
+
+def test_escapes_stay_in_a_plain_path_and_in_a_folder_that_has_them(folder):
+    assert absolute("checkpoint.url=my%20data").checkpoint.url == f"{folder}/my%20data"
+    (folder / "my data").mkdir()
+    (folder / "my%20data/kept").mkdir(parents=True)
+    assert absolute(f"checkpoint.url=file://{folder}/my%20data/kept").checkpoint.url == f"{folder}/my%20data/kept"
+    assert absolute(f"checkpoint.url=file://{folder}/my%20data/new").checkpoint.url == f"{folder}/my data/new"
+
+
+def test_a_file_url_of_another_machine_is_refused(folder):
+    with pytest.raises(ConfigError, match="names the machine nas"):
+        absolute("checkpoint.url=file://nas/share/kept")

@@ -1,0 +1,66 @@
+"""What `--dry-run` checks beside the config itself: all that a start would refuse without its data or a network.
+
+Whether an input exists is left to the start, since a dry run is often made on another machine.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Collection
+
+from orchestrator.config.loading import as_settings, as_yaml
+from orchestrator.config.paths import OF_A_RUN, REPORT, check_places, check_protocols, with_absolute_paths
+from orchestrator.config.run_config import RunConfig
+from sharding.parts import find_part
+from tessera import runs
+from tessera.own_parts import with_parts
+from tessera.registry import callback_class
+from tessera.sources import PREFIX
+
+
+def print_settings(config: RunConfig) -> int:
+    """Print the result of a dry run, and return its exit code."""
+    sys.stdout.write(as_yaml(config, values_of=as_settings))
+    return 0
+
+
+def check_preparation(config: RunConfig, places: Collection[str] = ()) -> RunConfig:
+    """Do what `own_parts.prepared` does, but run no custom source. Raises ValueError."""
+    check_places(config, places)
+    check_protocols(config)
+    for data, _ in config.data.sources():
+        if data.source.startswith(PREFIX):
+            find_part("source", data.source.removeprefix(PREFIX))
+    return with_absolute_paths(with_parts(config))
+
+
+def check_run(command: str, config: RunConfig) -> None:
+    """Raise ValueError for what a command that trains or serves would refuse at its start."""
+    from orchestrator.run.checkpoints.resume import check_choice
+    from orchestrator.run.features.evaluations import check_tasks
+    from orchestrator.run.preparation.resolve import check_schedules, with_run_id
+    from orchestrator.run.public.preflight import check_public_url
+
+    config = check_preparation(config, REPORT if command == "reference" else OF_A_RUN)
+    runs.check_command(command, config)
+    for name in config.telemetry.callbacks:
+        callback_class(name)  # its constructor may already write files
+    if config.site.starts_all and not config.mesh.hosted:  # otherwise the members decide the names and the layout
+        train = config.train
+        if train.epochs or train.auto_steps:  # the data decide, so any step may come
+            train = dataclasses.replace(train, steps=10**9, epochs=0, auto_steps=False)
+        check_schedules(with_run_id(dataclasses.replace(config, train=train)))
+    if command == "reference":
+        from orchestrator.reference.command import check_reference  # it imports torch
+
+        check_reference(config)
+        return
+    runs.check_address(config)
+    check_choice(config.checkpoint)
+    check_public_url(config.public)
+    account = config.public.accounts.partition(":")[0]
+    if account not in ("", "list"):
+        find_part("account", account)
+    if config.telemetry.eval_tasks:
+        check_tasks(config, reads_files=False)
