@@ -22,9 +22,12 @@ class Step:
     """The norm of the gradient before clipping."""
     lr: float
     tokens: int
+    """Rows times their length, so with padding."""
     seconds: float
     max_attention_logit: float | None = None
     """The largest attention logit, in the steps for which `train.attention_logit_every` has it measured."""
+    padding_share: float = 0.0
+    """The share of `tokens` that is padding, as the mean of an epoch. Plain text has none."""
 
 
 @dataclass(frozen=True)

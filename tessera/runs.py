@@ -30,6 +30,7 @@ from orchestrator.run.local.orphans import orphaned_run
 from orchestrator.run.local.ray_job import job_exit_code
 from orchestrator.run.local.sleep import kept_awake
 from orchestrator.run.preparation.unused_settings import unused_by_command
+from orchestrator.telemetry.format.padding import padding_after
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
 
@@ -168,6 +169,7 @@ class Watcher:
         self._steps: list[Step] = []
         self._validation_loss: float | None = None
         self._outcome = ""
+        self._padding_share = 0.0
         self.trains = False
         """Whether a step was committed. From then on, the run soon follows `stop`."""
         self.has_advanced = False
@@ -233,7 +235,7 @@ class Watcher:
             self._validation_loss = record.validation_loss
         if record.loss is not None:
             figures = record.validation_loss, record.grad_norm, record.lr, record.tokens, record.seconds
-            step = Step(record.step + 1, record.loss, *figures, record.max_attention_logit)
+            step = Step(record.step + 1, record.loss, *figures, record.max_attention_logit, self._padding_share)
             while self._steps and self._steps[-1].number >= step.number:  # a rollback has undone them
                 self._steps.pop()
             self._steps.append(step)
@@ -241,6 +243,7 @@ class Watcher:
 
     def event(self, event: ReportedEvent) -> None:
         """Take an event."""
+        self._padding_share = padding_after(event, self._padding_share)
         self.is_handed_over |= event.name == RunHandedOver.__name__
         if event.name == CheckpointSkipped.__name__:
             self.damaged = str(event.data["checkpoint"])

@@ -180,6 +180,8 @@ class DataFound(RunEvent):
     """What the start has printed about the training data."""
 
     lines: tuple[str, ...]
+    padding_share: float = 0.0
+    """The mean share of a step's tokens that are padding. Records count them."""
 
     @property
     def sentence(self) -> str:

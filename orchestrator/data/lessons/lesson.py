@@ -154,6 +154,16 @@ class Lesson:
             similar=len(kept),
         )
 
+    def padding_share(self) -> float:
+        """Return the share of the training samples' tokens that only fill them."""
+        seq_len = self._train.seq_len
+
+        def filled(samples: Sequence[Sequence[Tokens]]) -> float:
+            return sum(min(seq_len, sum(map(len, rows))) for rows in samples) / (len(samples) * seq_len)
+
+        distilled = sum(map(filled, self._distilled))
+        return 1 - (distilled + (DISTILLED_EVERY - len(self._distilled)) * filled(self._trained)) / DISTILLED_EVERY
+
     def train_sample(self, number: int) -> Tokens:
         """Return a sample to train on, shape [T + 1]. Those of one microbatch are all distilled, or none is."""
         size = self._train.microbatch_size

@@ -166,6 +166,14 @@ class CorpusTokens(Microbatches):
             has_pairs=self._train.has_pairs,
         )
 
+    def padding_share(self) -> float:
+        """Return the share of an epoch's tokens that only fill its rows. Steps count them, as they are computed."""
+        planned = self._planned
+        if not isinstance(planned, ConversationSamples):
+            return 0.0
+        lengths = self._packed.row_lengths() if self._packed else planned.trained[:, 1]
+        return 1 - float(np.minimum(lengths, planned.seq_len).mean()) / self._train.seq_len
+
     def held_out(self) -> list[Passage]:
         """Return hashes of the held-out text."""
         return passages(self._corpus.ids, self._windows) if self._can_be_searched else []
@@ -336,6 +344,10 @@ class MixedTokens(Microbatches):
             parts=parts,
         )
 
+    def padding_share(self) -> float:
+        """Return the share of the tokens that only fill rows, over all sources."""
+        return sum(float(share) * tokens.padding_share() for _, share, tokens in self._parts)
+
     def held_out(self) -> list[Passage]:
         """Return nothing: what a source holds out does not depend on the weights or on the other sources."""
         return []
@@ -385,6 +397,10 @@ class LessonTokens(MixedTokens):
         self.fingerprint = fingerprint
         self.every_token_counts = False
         self.description = replace(self.description, lesson=lesson.plan)
+
+    def padding_share(self) -> float:
+        """Return that of the lesson's own rows."""
+        return self.lesson.padding_share()
 
     def train_sample(self, number: int) -> Tokens:
         """Return a sample to train on, shape [T + 1]. A run that resumes may have another size of microbatches."""

@@ -20,6 +20,10 @@ class PackedSamples:
         self._rows = best_fit(self._lengths.tolist(), samples.seq_len + 1)
         self.train = len(self._rows)
 
+    def row_lengths(self) -> list[int]:
+        """Return the tokens of the conversations in each training sample."""
+        return [int(self._lengths[row].sum()) for row in self._rows]
+
     def train_sample(self, ids: TokenSequence, number: int) -> Tokens:
         """Return a training sample, shape [T + 1]."""
         row = np.full(self._samples.seq_len + 1, ~self._samples.padding, np.int32)

@@ -230,7 +230,7 @@ def resolve_data(
             lines += export_lines(dataclasses.replace(config, model=sized), tokens.tokenizer)
     say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
     if report_event is not None:
-        report_event(DataFound(tuple(lines)))
+        report_event(DataFound(tuple(lines), tokens.padding_share()))
     _tell(unused_with_data(config, found), config, console, report_event)
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):
         if expected and expected != found.fingerprint and not _is_old_fingerprint(config, expected):

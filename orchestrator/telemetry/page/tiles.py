@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from orchestrator.data.lessons.scores import reported_scores
+from orchestrator.telemetry.format.padding import padding_remark
 from orchestrator.telemetry.format.states import ABSENT, group_name
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
 from orchestrator.telemetry.page.markup import Markup, join, tag
@@ -178,6 +179,7 @@ def _tokens(report: Mapping[str, Any]) -> Markup:
     if history := report.get("history"):
         steps += history[-1]["steps_so_far"]
         tokens += history[-1]["tokens_so_far"]
+    more += padding_remark(tokens, report.get("padding_share", 0.0))
     return _tile("Trained", count(tokens), "tokens", f"in {steps} step{'' if steps == 1 else 's'}{more}")
 
 

@@ -34,6 +34,7 @@ from orchestrator.output.evaluations import read_figures
 from orchestrator.output.files import Journal, dump, plain, write_atomic
 from orchestrator.output.shareable import shareable_report
 from orchestrator.telemetry.format.changes import ShownChange, shown_changes
+from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.bottleneck import codec_of
@@ -230,6 +231,8 @@ class Report:
         self._events_dropped = 0
         self._codec_check: dict[str, Any] | None = None
         self._data: list[str] = []
+        self.padding_share = 0.0
+        """The mean share of the steps' tokens that are padding."""
         self._convicted: dict[str, dict[str, Any]] = {}
         self._disputed: dict[str, dict[str, Any]] = {}
         """The disputes, by name. Like the convictions, they outlast the events that have told them."""
@@ -311,6 +314,7 @@ class Report:
             self.add_checkpoint((id.timeline, id.commit))
         if event.name == LiarsNotTolerated.__name__:
             self._tolerated_liars = 0
+        self.padding_share = padding_after(event, self.padding_share)
         if event.kind == DataFound.kind:
             self._data = [str(line) for line in event.data.get("lines", ())]
         # which participants say something may matter there; the clock of their machine may be ahead
@@ -417,6 +421,7 @@ class Report:
             "bottleneck": bottleneck.to_dict() if bottleneck is not None else None,
             "progress": self._progress(),
             "data": self._data,
+            **({"padding_share": self.padding_share} if self.padding_share else {}),
             "codec_check": self._codec_check,
             "tolerated_liars": self._tolerated_liars,
             "convicted": list(self._convicted.values()),

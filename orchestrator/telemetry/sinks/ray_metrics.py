@@ -14,6 +14,7 @@ from typing import Any
 
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
+from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.format.states import STATES, members_with_other_view
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.profile.run_profile import time_shares
@@ -26,6 +27,7 @@ GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "tessera_step_seconds": ("Duration of the newest step", ()),
     "tessera_last_commit_timestamp_seconds": ("Unix time of the newest commit; before the first, of the start", ()),
     "tessera_tokens_per_second": ("Trained tokens over the duration of the newest step", ()),
+    "tessera_padding_share": ("Mean share of the trained tokens that are padding", ()),
     "tessera_participant_tokens_per_second": ("Measured speed of a participant's shards", ("participant", "stage")),
     "tessera_model_share": ("Parameters that a participant holds over all", ("participant", "stage")),
     "tessera_time_share": (
@@ -47,7 +49,7 @@ GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "tessera_mesh_health": ("Local health score of the observer, 0 is best", ()),
 }
 COUNTERS: dict[str, tuple[str, tuple[str, ...]]] = {
-    "tessera_tokens_total": ("Trained tokens", ()),
+    "tessera_tokens_total": ("Trained tokens, with padding", ()),
     "tessera_dropped_tokens_total": ("Planned tokens that flowing rounds have dropped", ()),
     "tessera_boundary_bytes_total": ("Bytes over a boundary, both directions", ("boundary",)),
     "tessera_averaging_bytes_total": ("Gradient slices between replicas, bytes", ()),
@@ -62,6 +64,7 @@ class RayMetrics:
     def __init__(self, run_id: str) -> None:
         self._run = run_id
         self._committed_at = time.time()
+        self._padding_share = 0.0
         self._stage: dict[str, str] = {}
         self._made: dict[str, Any] = {}
 
@@ -69,7 +72,8 @@ class RayMetrics:
         """Export nothing."""
 
     def event(self, event: Event) -> None:
-        """Export nothing."""
+        """Note the share of padding, for the steps."""
+        self._padding_share = padding_after(event, self._padding_share)
 
     def incident(self, incident: Incident) -> None:
         """Export nothing."""
@@ -89,6 +93,7 @@ class RayMetrics:
         self._set("tessera_max_attention_logit", record.max_attention_logit)
         self._set("tessera_step_seconds", record.seconds)
         self._set("tessera_tokens_per_second", speed)
+        self._set("tessera_padding_share", self._padding_share)
         self._add("tessera_tokens_total", record.tokens)
         self._add("tessera_dropped_tokens_total", record.dropped_tokens)
         self._add("tessera_averaging_bytes_total", record.averaging_bytes)

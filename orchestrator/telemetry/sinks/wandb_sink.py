@@ -22,6 +22,7 @@ from orchestrator.data.lessons.scores import set_figures
 from orchestrator.output.shareable import shareable
 from orchestrator.output.working_folder import WorkingFolder
 from orchestrator.telemetry.format.changes import shown_changes
+from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError
@@ -108,6 +109,7 @@ class WandbSink:
         self._unlogged: _Row | None = None
         """The step that was taken from the queue, and that wandb has not accepted yet."""
         self._changes = 0
+        self._padding_share = 0.0
         """The number of the run's changes that were logged."""
         self._working_folder = WorkingFolder()
         self._problem: OutputDelayedError | OutputFailedError | None = None
@@ -117,6 +119,9 @@ class WandbSink:
     def commit(self, record: CommitRecord) -> None:
         """Queue a step."""
         figures = values(record)
+        if self._padding_share and "tokens_per_s" in figures:
+            figures["padding_share"] = self._padding_share
+            figures["unpadded_tokens_per_s"] = figures["tokens_per_s"] * (1 - self._padding_share)
         with contextlib.suppress(queue.Full):  # the journal has it
             self._queue.put_nowait(_Row(figures, is_step=True))
         if self._first_step is None:
@@ -134,6 +139,7 @@ class WandbSink:
 
     def event(self, event: Event) -> None:
         """Queue the figures of a scheduled evaluation."""
+        self._padding_share = padding_after(event, self._padding_share)
         if event.name == Evaluated.__name__:
             figures = {f"eval/{one['task']}/{one['metric']}": one["value"] for one in event.data["figures"]}
             self._log(figures | {"step": event.data["commit"]})

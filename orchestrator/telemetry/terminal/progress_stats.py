@@ -9,6 +9,7 @@ from typing import Any
 
 from actors.interface.status import Event, ParticipantStatus
 from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.telemetry.format.padding import padding_after, padding_remark
 from orchestrator.telemetry.format.text import count, duration, loss, margins
 from orchestrator.telemetry.profile.run_profile import RunProfile
 from orchestrator.telemetry.report.pace import RECENT, Pace
@@ -51,6 +52,7 @@ class ProgressStats:
         """Whether the summary has the time of pauses. In a hosted run they are nights, and say nothing."""
         self._tokens = 0
         self._dropped_tokens = 0
+        self._padding_share = 0.0
         self._seconds = 0.0
         self._began = self._ended = 0.0
         """Start of the first step, and end of the last."""
@@ -85,6 +87,7 @@ class ProgressStats:
     def go_on(self, report: Report) -> None:
         """Take over the steps of a report, which has those of earlier processes and those that this site has missed."""
         self.pauses_count = not report.is_hosted
+        self._padding_share = report.padding_share
         records = report.records()
         sums = report.sums
         if not (trained := [one for one in records if one.tokens]):
@@ -113,6 +116,7 @@ class ProgressStats:
     def add_event(self, event: Event) -> None:
         """Take an event; some of them show the bottleneck."""
         self._profile.add_event(event)
+        self._padding_share = padding_after(event, self._padding_share)
 
     def set_participants(self, participants: Iterable[ParticipantStatus]) -> None:
         """Take the participants, for advice."""
@@ -160,7 +164,8 @@ class ProgressStats:
             speed = count(self._tokens / seconds) if seconds > 0 else "–"
             steps = f"{self.committed_steps}/{self.steps}" if self.steps else f"{self.committed_steps}"
             took = duration(seconds) + " of training" * (not self.pauses_count)
-            lines.append(f"{steps} steps, {count(self._tokens)} tokens in {took}, {speed} tokens/s")
+            padding = padding_remark(self._tokens, self._padding_share)
+            lines.append(f"{steps} steps, {count(self._tokens)} tokens in {took}, {speed} tokens/s{padding}")
             if self._dropped_tokens:
                 share = self._dropped_tokens / (self._tokens + self._dropped_tokens)
                 lines.append(f"{count(self._dropped_tokens)} more tokens were dropped, {share:.1%} of those planned")
