@@ -38,7 +38,7 @@ def _add_quickstart(commands: Subcommands) -> None:
 def _quickstart(options: argparse.Namespace, console: Console) -> int:
     import dataclasses
 
-    from orchestrator.cli.config_commands import trace_events, with_trace
+    from orchestrator.cli.config_commands import check_trace_speed, with_trace
     from orchestrator.demos.quickstart import run_quickstart
     from orchestrator.demos.quickstart_config import load_quickstart
     from orchestrator.run.participants.report import Watch
@@ -52,7 +52,7 @@ def _quickstart(options: argparse.Namespace, console: Console) -> int:
     if options.dry_run:
         check_run("simulate", quickstart.config)
         if options.trace:
-            trace_events(options.trace, options.trace_speed)
+            check_trace_speed(options.trace_speed)
         return print_settings(quickstart.config)
     config = prepared(quickstart.config)
     if options.trace:  # `scripts/quickstart` takes the options of `simulate`

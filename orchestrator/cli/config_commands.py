@@ -22,7 +22,6 @@ from orchestrator.config.loading import given_keys, load
 from orchestrator.config.paths import REPORT
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
-from orchestrator.scenarios.trace import TraceLine, read_trace
 from tessera import runs
 from tessera.dry_run import check_preparation, check_run, print_settings
 from tessera.own_parts import for_planning, prepared, with_parts
@@ -63,7 +62,7 @@ def _check_reading(config: RunConfig, options: argparse.Namespace) -> None:
 def _check_simulation(config: RunConfig, options: argparse.Namespace) -> None:
     check_run("simulate", config)
     if options.trace:
-        trace_events(options.trace, options.trace_speed)
+        check_trace_speed(options.trace_speed)
 
 
 def _check_slurm(config: RunConfig, options: argparse.Namespace) -> None:
@@ -209,20 +208,20 @@ def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
     return not (dry_run and is_remote) and resumes_format_1(config)  # a dry run needs no network
 
 
-def trace_events(path: str, speed: float) -> list[TraceLine]:
-    """Return the events of `--trace`. Raises ValueError."""
+def check_trace_speed(speed: float) -> None:
+    """Raise ConfigError for a wrong `--trace-speed`."""
     if not 0 < speed < math.inf:
         raise ConfigError(f"--trace-speed {speed:g} must be a number above 0.")
-    return read_trace(absolute_path(path, "--trace"))
 
 
 def with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
     """Return the config with the joins and removals of a trace. Raises ValueError if the file is not a trace."""
     from orchestrator.run.participants.specs import initial_participants
     from orchestrator.run.preparation.resolve import resolve_config
-    from orchestrator.scenarios.trace import churn_from_trace
+    from orchestrator.scenarios.trace import churn_from_trace, read_trace
 
-    events = trace_events(path, speed)
+    check_trace_speed(speed)
+    events = read_trace(absolute_path(path, "--trace"))
     resolved = resolve_config(config)
     names = [name for name, _, _ in initial_participants(resolved)]
     churn = [*config.churn, *churn_from_trace(events, names, speed)]

@@ -6,8 +6,10 @@ import json
 
 import pytest
 
+from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.telemetry.format.text import count
 from tessera.testing import reference
 from tests.orchestrator.data.chat.models import model_folder
 
@@ -31,13 +33,15 @@ def opened(settings, *more):
 
 
 @pytest.mark.slow
-def test_steps_summary_and_report_say_what_is_left_without_padding(settings, capsys):
+def test_steps_summary_and_report_say_what_is_left_without_padding(settings, capfd):
     real = opened(settings, "data.source=chats.jsonl").description.tokens
-    result = reference(None, [*settings, "data.source=chats.jsonl", "train.steps=2"], progress=True)
+    settings += ["data.source=chats.jsonl", "train.steps=2"]
+    result = reference(None, settings)
     assert [step.tokens * (1 - step.padding_share) for step in result.steps] == pytest.approx([real, real])
     assert result.report["padding_share"] == pytest.approx(1 - real / (12 * 128))
-    remark = f"are padding, which leaves about {2 * real}"
-    assert remark in " ".join(capsys.readouterr().out.split())
+    remark = f"are padding, which leaves about {count(2 * real)}"
+    assert main(["reference", *settings]) == 0
+    assert remark in " ".join(capfd.readouterr().out.split())
     assert remark in (result.folder / "report.html").read_text()
 
 

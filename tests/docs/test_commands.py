@@ -7,6 +7,7 @@ replaced: a run reads its settings and data, claims its folders, writes small ch
 from __future__ import annotations
 
 import argparse
+import contextlib
 import shlex
 import shutil
 import subprocess
@@ -27,6 +28,7 @@ from orchestrator.export.places import find_checkpoint
 from orchestrator.reference import command as reference_driver
 from orchestrator.run import driver
 from orchestrator.serving.served_config import served_config
+from tessera.registry import in_this_process
 from tests.checkpoint.support.small_checkpoint import save
 from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments, write_texts
 from tests.orchestrator.export.runs import base_model
@@ -135,10 +137,11 @@ def test_every_command_line_works(page: Path, capfd: pytest.CaptureFixture[str])
         if block.file:
             Path(block.file).write_text(block.text)
         if block.language == "python" and page.name != "README.md":  # test_readme.py runs those
-            exec(block.text, {})
+            exec(block.text, {"__name__": __name__})
         for command in block.commands:
             try:
-                (parse if block.reason else run)(command)
+                with in_this_process() if block.reason else contextlib.nullcontext():  # as if the parts were installed
+                    (parse if block.reason else run)(command)
             except (AssertionError, SystemExit, subprocess.CalledProcessError, click.ClickException) as error:
                 pytest.fail(f"{command}\n{error}\n{capfd.readouterr().err[-2000:]}", pytrace=False)
             count += 1

@@ -25,7 +25,7 @@ def _own_folder(tmp_path, monkeypatch):
         (["train", "emulate.up_mbps=10"], "would slow down"),
         (["train", "faults=[kill leader at step 2]"], "only `tessera simulate`"),
         (["simulate", "faults=[kill stage-7/0 at step 2]"], "faults:"),
-        (["simulate", "--trace", "absent.csv"], "absent.csv"),
+        (["simulate", "--trace", "trace.csv", "--trace-speed", "0"], "above 0"),
         (["train", "local.overrides=[{who: stage-7}]"], "no participant"),
         (["train", "checkpoint.resume_commit=3"], "needs checkpoint.resume"),
         (["train", "telemetry.callbacks=[absent]"], "neither registered nor installed"),
