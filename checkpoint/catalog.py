@@ -10,9 +10,9 @@ from enum import Enum
 
 from checkpoint.format.errors import DamagedError, NoCheckpointError, UnsupportedVersionError
 from checkpoint.format.manifest import MIX_START, OPEN, Manifest
-from checkpoint.format.names import DCP_METADATA, CheckpointId, data_file
+from checkpoint.format.names import CheckpointId, data_file
 from checkpoint.format.receipts import PartReceipt
-from checkpoint.kept import is_kept
+from checkpoint.kept import is_kept, metadata_file
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import FileInfo, Store
 from checkpoint.verify import verify
@@ -174,14 +174,14 @@ def missing_files(store: Store, manifest: Manifest) -> list[str]:
     each. Where members keep the store, others may have the data files. Raises StoreError.
     """
     found = store.files(manifest.id.folder)
-    has_data = manifest.seal is None or not is_kept(store)
+    kept = is_kept(store)
     problems: list[str | None] = []
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)
-        small = {DCP_METADATA: stage.dcp.size} if stage.dcp is not None else {}
+        small = {metadata_file(stage.dcp, kept=kept): stage.dcp.size} if stage.dcp is not None else {}
         small |= {part.index_file: part.index.size for part in stage.parts}
         problems += [_check_small_file(f"{folder}/{name}", size, found) for name, size in small.items()]
-        problems += [_check_data_files(folder, part, found) for part in stage.parts if has_data]
+        problems += [_check_data_files(folder, part, found) for part in stage.parts if not kept]
     return [problem for problem in problems if problem is not None]
 
 

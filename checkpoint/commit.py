@@ -16,11 +16,12 @@ from checkpoint.compat.moved import moved_name
 from checkpoint.format.errors import CheckpointError, IncompleteError, StoreError, UnsupportedVersionError
 from checkpoint.format.hashing import digest
 from checkpoint.format.manifest import Manifest
-from checkpoint.format.names import DCP_METADATA, CheckpointId
+from checkpoint.format.names import CheckpointId
 from checkpoint.format.part_index import PartIndex
 from checkpoint.format.receipts import FileRecord, PartReceipt, StageReceipt
 from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import SliceLike, TensorSlice, coverage_error
+from checkpoint.kept import is_kept, metadata_file
 from checkpoint.load import load_file, load_index, load_manifest
 from checkpoint.storage.store import Store
 
@@ -57,10 +58,11 @@ def finalize_stage(
     if seal is not None:
         return StageReceipt(stage, len(names), size, None, ordered)
     data = dcp_metadata(indexes)
-    path = f"{id.stage(stage)}/{DCP_METADATA}"
+    record = FileRecord(len(data), digest(data))
+    path = f"{id.stage(stage)}/{metadata_file(record, kept=is_kept(store))}"
     if not store.exists(id.manifest):  # the manifest of a complete checkpoint has the hash of this file
         store.put(path, data)
-    return StageReceipt(stage, len(names), size, FileRecord(len(data), digest(data)), ordered)
+    return StageReceipt(stage, len(names), size, record, ordered)
 
 
 def _check_coverage(where: str, inventory: Sequence[TensorSlice], indexes: Sequence[PartIndex]) -> None:
@@ -96,7 +98,8 @@ def commit(store: Store, manifest: Manifest) -> Manifest:
             raise IncompleteError(f"checkpoint {manifest.id.folder} cannot be committed: {missing[0]}")
         for stage in manifest.stages:  # after two calls of finalize_stage the file may belong to the other receipt
             if stage.dcp is not None:
-                load_file(store, f"{manifest.id.stage(stage.stage)}/{DCP_METADATA}", stage.dcp)
+                name = metadata_file(stage.dcp, kept=is_kept(store))
+                load_file(store, f"{manifest.id.stage(stage.stage)}/{name}", stage.dcp)
         write = store.put if manifest.seal is None else store.create  # a decision may have named the first one
         write(manifest.id.manifest, manifest.to_bytes())
         existing = _existing(store, manifest.id)

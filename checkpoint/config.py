@@ -50,7 +50,8 @@ class CheckpointConfig:
     """Timeline that this run begins with, above all others in its checkpoint folder. The launcher sets it."""
     keep_model: bool = False
     """Without `url`, an invitation or a club, write checkpoints to a folder of this run in `models/` of
-    telemetry.output. The same command continues a training run that was stopped; any other run gets a new folder."""
+    telemetry.output. The same command continues a training run that was stopped; any other run gets a new folder.
+    For `tessera train`, it is on by default."""
     held_out: str = ""
     """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
     trustees: list[str] = field(default_factory=list)
@@ -99,6 +100,9 @@ class CheckpointConfig:
     earlier_owners: list[str] = field(default_factory=list, hash=False)
     """The hosts of earlier cuts of this training: a fingerprint, `:`, and the next host's first timeline. A club's log
     sets it."""
+    copies: str = ""
+    """Name under which the nodes of a Ray cluster keep the checkpoints until they are in `url`, so that no folder has
+    to be shared. The launcher sets it."""
 
     def may_delete(self, manifest: Manifest, run: str) -> bool:
         """Whether the rules of retention of the run with this id apply to a checkpoint in its store."""
@@ -130,6 +134,11 @@ class CheckpointConfig:
     def is_of_club(self) -> bool:
         """Whether these are the checkpoints of a club."""
         return bool(self.keepers or self.club)
+
+    @property
+    def is_on_nodes(self) -> bool:
+        """Whether `url` is a participant's own folder on a Ray node, from which the driver's folder is filled."""
+        return bool(self.keepers and self.copies)
 
     @property
     def is_sealed(self) -> bool:

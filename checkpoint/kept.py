@@ -11,8 +11,8 @@ from collections.abc import Collection
 
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
-from checkpoint.format.names import CheckpointId, data_file
-from checkpoint.format.receipts import PartReceipt
+from checkpoint.format.names import DCP_METADATA, CheckpointId, data_file
+from checkpoint.format.receipts import FileRecord, PartReceipt
 from checkpoint.storage.store import Store
 
 # A file and a folder in the store, which are not copied.
@@ -29,6 +29,14 @@ def mark_kept(store: Store) -> None:
 def is_kept(store: Store) -> bool:
     """Whether data files that a store lacks may be with other members. Raises StoreError."""
     return store.is_local and store.exists(MARK)
+
+
+def metadata_file(record: FileRecord, *, kept: bool) -> str:
+    """Return the name of torch's metadata in a stage's folder.
+
+    A stage may be finalized twice, with other parts. Keepers never replace a copy, so there the name has the hash.
+    """
+    return f"{DCP_METADATA}-{record.digest}" if kept else DCP_METADATA
 
 
 def data_files(id: CheckpointId, stage: int, part: PartReceipt) -> list[str]:

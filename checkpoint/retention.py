@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, checkpoint_ids
+from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 
@@ -30,6 +31,11 @@ class RetentionPolicy:
     """Delete those kept by keep_every_n after this time; 0: never."""
     grace_s: float = 3600.0
     """Delete an unfinished checkpoint only if its last change was this long before the newest good manifest."""
+
+    @classmethod
+    def of(cls, rules: CheckpointConfig) -> RetentionPolicy:
+        """Return the policy of a run's settings."""
+        return cls(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
 
 
 @dataclass(frozen=True)
@@ -110,6 +116,14 @@ def clean_up(
         store.delete_folder(id.folder)
         removed.append(id)
     return CleanupResult(tuple(removed), _remove_unfinished(store, found, policy, busy), tuple(kept_back))
+
+
+def clean_up_run(store: Store, rules: CheckpointConfig, run: str, now: float, busy: Collection[CheckpointId]) -> int:
+    """Delete the checkpoints that are not kept, of a run and of those that it continues; return their number."""
+    policy = RetentionPolicy.of(rules)
+    found = recent_catalog(store, policy)
+    others = {one.id for one in found if one.manifest and not rules.may_delete(one.manifest, run)}
+    return len(clean_up(store, policy, now, busy={*busy, *others, *rules.pinned_ids}).removed)
 
 
 def remove_abandoned(

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from checkpoint.format.errors import DamagedError, DivergedError
 from checkpoint.format.hashing import wrong_blocks
 from checkpoint.format.manifest import Manifest
-from checkpoint.format.names import DCP_METADATA, CheckpointId
+from checkpoint.format.names import CheckpointId
 from checkpoint.format.part_index import PartIndex
 from checkpoint.format.slices import DTYPE_BYTES
 from checkpoint.format.tensor_entry import is_finite
-from checkpoint.kept import is_kept
+from checkpoint.kept import is_kept, metadata_file
 from checkpoint.load import load_file, load_part
 from checkpoint.storage.store import Store
 
@@ -30,7 +30,8 @@ def verify(store: Store, manifest: Manifest) -> Iterator[DamagedError | Diverged
     for stage in manifest.stages:
         try:
             if stage.dcp is not None:
-                load_file(store, f"{manifest.id.stage(stage.stage)}/{DCP_METADATA}", stage.dcp)
+                name = metadata_file(stage.dcp, kept=is_kept(store))
+                load_file(store, f"{manifest.id.stage(stage.stage)}/{name}", stage.dcp)
         except DamagedError as error:
             yield error
         for receipt in stage.parts:
@@ -44,7 +45,7 @@ def verify(store: Store, manifest: Manifest) -> Iterator[DamagedError | Diverged
 
 def _verify_data(store: Store, id: CheckpointId, index: PartIndex) -> Iterator[DamagedError | DivergedError]:
     step = max(1, READ_BYTES // index.block_bytes)
-    is_spread = bool(index.terms) and is_kept(store)
+    is_spread = is_kept(store)
     for number, file in enumerate(index.files):
         path = f"{id.stage(index.stage)}/{index.file_name(number)}"
         if is_spread and not store.exists(path):  # its keepers verify it

@@ -276,7 +276,7 @@ class Watcher:
         with contextlib.suppress(OSError, ValueError):  # `failure` says it
             report = json.loads((folder / "report.json").read_bytes())
         outcome = OUTCOMES[code]
-        store = _store_with_model(config) if has_store(config, telemetry.events()) else None
+        store = _store_with_model(config) if has_store(config) else None
         self._tell(Result(config.run_id, outcome, store, folder, self._validation_loss, tuple(self._steps), report))
         if self._callbacks.error is not None:
             raise self._callbacks.error

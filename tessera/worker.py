@@ -27,7 +27,7 @@ from rich.console import Console
 from actors.interface.errors import problem, reason
 from checkpoint.storage.written_paths import without_file_url
 from orchestrator.config.job_files import check_outside_job, with_upload_hint
-from orchestrator.config.loading import as_settings, given_keys, load, paths_in_sources
+from orchestrator.config.loading import as_settings, command_defaults, given_keys, load, paths_in_sources
 from orchestrator.config.paths import OF_A_RUN, REPORT
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.standard_streams import FILE_WIDTH
@@ -230,7 +230,7 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
             settings["path"], settings["arguments"], options["name"], layers=settings["layers"], warn=caller.warn
         )
     else:
-        config = _config(caller, **settings)
+        config = _config(caller, **settings, defaults=command_defaults(command, _given(**settings)))
     caller.send(callbacks=config.telemetry.callbacks)
     places = REPORT if command == "reference" else OF_A_RUN
     config = prepared(config, source_writer(command, config, caller.ray), places=places)

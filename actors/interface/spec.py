@@ -21,6 +21,7 @@ from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
+from checkpoint.format.names import ascii_name
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.config import ModelConfig
@@ -108,6 +109,10 @@ class ParticipantSpec(ParticipantSections):
     """What was held in the runs that this one resumes."""
     profile_steps: tuple[int, ...] = ()
     """`telemetry.profile_steps`."""
+    mirror: str = ""
+    """The URL at which it reads the driver's folder, if `checkpoint.url` is its own folder on a Ray node."""
+    disk: str = ""
+    """Names the disk of that own folder, in hexadecimal digits."""
 
     profile = Alias[str]("mesh.profile")
     relay_mbps = Alias[float]("mesh.relay_mbps")
@@ -177,7 +182,19 @@ class ParticipantSpec(ParticipantSections):
 
         A club's members keep the last one of each training for years, and the next version has a schedule of its own.
         """
-        return not self.checkpoint.keepers or not (ends_early or commit >= self.codec_steps.total(self.train.steps))
+        if self.checkpoint.is_on_nodes or not self.checkpoint.keepers:
+            return True
+        return not (ends_early or commit >= self.codec_steps.total(self.train.steps))
+
+    def writer_name(self, parts: int) -> str:
+        """Return the name in the files of its part of a checkpoint, if its stage has this many parts.
+
+        After a node is lost, the last checkpoint is written again in fewer parts. Keepers never replace a copy, so
+        those need other names.
+        """
+        if self.checkpoint.is_on_nodes:
+            return f"{ascii_name(self.name)[:56]}-of{parts}"
+        return ascii_name(self.name)
 
     def serving(self, stage: int) -> ParticipantSpec:
         """The same participant with another stage."""

@@ -11,7 +11,7 @@ import zlib
 from dataclasses import dataclass, replace
 
 from actors.keeping.choice import Disk, RunState, wanted_files
-from actors.keeping.listing import MAX_LISTING_BYTES, Blob, Files, FilesKept, Kind, Listings, read_listing
+from actors.keeping.listing import DISK, MAX_LISTING_BYTES, Blob, Files, FilesKept, Kind, Listings, read_listing
 from actors.run_events.checkpoints import CopyDamaged
 from actors.steps.core import events
 from actors.steps.core.effects import Notify, Send
@@ -35,6 +35,8 @@ ANNOUNCE_S = 60.0
 """An announcement is repeated after this time, in case it was lost."""
 REPAIR_S = 600.0
 """A keeper is replaced when it has been away for this long. A reboot takes less."""
+NODE_REPAIR_S = 2.0
+"""The same on a Ray cluster, whose lost nodes do not come back, and whose links are fast."""
 
 
 @dataclass(frozen=True)
@@ -107,7 +109,8 @@ class Keeper:
         self._writing: dict[str, Blob] = {}
         self._retry_at: dict[bytes, float] = {}
         self._announce_at = math.inf
-        self._repair_at = now + REPAIR_S
+        self._repair_s = NODE_REPAIR_S if rules.is_on_nodes else REPAIR_S
+        self._repair_at = now + self._repair_s
         self._out: list[Effect] = []
 
     def handle(self, now: float, event: object) -> list[Effect]:
@@ -135,7 +138,7 @@ class Keeper:
             known.pop(peer, None)
         self._unread.discard(peer)
         if self._repair_at == math.inf:  # otherwise a peer that comes and goes would put repairs off for ever
-            self._repair_at = now + REPAIR_S
+            self._repair_at = now + self._repair_s
         for download, _ in list(self._downloads.values()):
             download.without(peer)
             self._request(now, download)
@@ -277,6 +280,8 @@ class Keeper:
         for path in gone:  # only these, since a dictionary with gaps is several times slower to copy
             files.pop(path, None)
         files.update(new)
+        if self._rules.is_on_nodes:  # a club's member could pose as somebody else in this way
+            disk = replace(disk, person=next((path for path in files if path.startswith(DISK)), disk.person))
         return replace(disk, files=files).following(earlier or self.disks[self._me], changed)
 
     def _listing(self, blob: Blob) -> Files | None:

@@ -31,6 +31,8 @@ MAX_LISTING_BYTES = 16 << 20
 # have its files, and deletes it if that is no longer so.
 LEAVING = "wishes/leaving"
 HANDED_OVER = "handed-over"
+DISK = "wishes/disk-"
+"""Begins the marker that names the disk of a participant on a Ray cluster. Copies on one disk count as one."""
 
 
 class Blob(NamedTuple):
@@ -93,7 +95,8 @@ class Kind(IntEnum):
 
     TOKENIZER = 0
     RECORD = 1
-    """A checkpoint's proof, a marker of the layers that a key was assigned (`holding_marks.py`), or decisions."""
+    """A checkpoint's proof, a marker of the layers that a key was assigned (`holding_marks.py`), decisions,
+    or torch's metadata of a stage."""
     INDEX = 2
     MANIFEST = 3
     MAIL = 4
@@ -122,10 +125,10 @@ _PATHS = {
     Kind.DATA: rf"{_PART}-\d{{5}}\.distcp",
     Kind.INDEX: rf"{_PART}\.index\.json",
     Kind.MANIFEST: rf"{_ID}/manifest\.json",
-    Kind.RECORD: rf"({_ID}/proof-|trust/runs/{_NAME}/|holdings/|records/){_NAME}",
+    Kind.RECORD: rf"({_ID}/(proof-|stage-\d{{4}}/\.metadata-)|trust/runs/{_NAME}/|holdings/|records/){_NAME}",
     Kind.MAIL: rf"(trust/(requests|answers/{_NAME})|{LOG})/{_NAME}",
     Kind.TOKENIZER: r"tokenizer[\w.-]{0,20}\.json|conversations-\w{1,128}\.jinja",
-    Kind.WISH: rf"wishes/{_ID}|{WISH}{HASH}|{LEAVING}|({REACHED}|{ASKING})[0-9a-f]{{1,20}}",
+    Kind.WISH: rf"wishes/{_ID}|{WISH}{HASH}|{LEAVING}|({REACHED}|{ASKING}|{DISK})[0-9a-f]{{1,20}}",
     Kind.TEXT: rf"{TEXTS}/(?P<bundle>{HASH})/{HASH}",
 }
 

@@ -17,6 +17,7 @@ from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.manifest_header import HEADER_LEVEL, ManifestHeader, split_header
+from actors.participant.node_keeping import NodeKeeping
 from actors.participant.sealed_store import SealedStore
 from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
@@ -39,8 +40,8 @@ from checkpoint.format.manifest import CHANGES, LEVEL, LOSSES, MIX_START, OPEN, 
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
-from checkpoint.kept import data_files
-from checkpoint.retention import RetentionPolicy, clean_up, recent_catalog, remove_abandoned
+from checkpoint.kept import data_files, metadata_file
+from checkpoint.retention import RetentionPolicy, clean_up_run, recent_catalog, remove_abandoned
 from checkpoint.storage.claim_lease import RENEWAL_S, is_owner, renew
 from checkpoint.storage.holding_marks import HOLDINGS, marks_of, stored_marks, write_marks
 from checkpoint.storage.retry import PATIENT
@@ -83,6 +84,9 @@ class RunCheckpoints:
     async def list_whole(self) -> None:
         """List the checkpoints that have all their files; `CheckpointsListed` answers, unless the store fails."""
         try:
+            if isinstance(self.keeping, NodeKeeping):
+                self.tell(events.CheckpointsListed(await self.keeping.whole_checkpoints(), ()))
+                return
             found = await asyncio.to_thread(_listed, self.spec.checkpoint.url, _policy(self.spec))
             if (keeping := self.keeping) is not None:
                 usable = tuple(place for place in found.found if not keeping.is_given_up(CheckpointId(*place)))
@@ -115,13 +119,21 @@ class RunCheckpoints:
         """Give the effect to the shards once the indexes of the other replicas are here. Else `SaveFailed` answers."""
         assert self.keeping is not None
         folder = CheckpointId(effect.timeline, effect.commit).stage(self.protocol.context.me.stage)
+        attempt = self.protocol.context.saved.orders
         try:
             parts = [PartReceipt.from_json(json.loads(receipt)) for receipt in effect.receipts]
             await self.keeping.until_kept([], [f"{folder}/{part.index_file}" for part in parts])
         except ValueError as error:
-            self.tell(events.SaveFailed(effect.timeline, effect.commit, str(error)))
+            self._fail(attempt, events.SaveFailed(effect.timeline, effect.commit, str(error)))
         else:
             execute(effect)
+
+    def _fail(self, attempt: int, failure: events.SaveFailed) -> None:
+        """On a Ray cluster, a wait for the files of a lost node must not end the attempt that does without them."""
+        saved = self.protocol.context.saved
+        is_replaced = attempt != saved.orders or (failure.timeline, failure.commit) < self._begun
+        if not (self.spec.checkpoint.is_on_nodes and is_replaced):
+            self.tell(failure)
 
     async def make_room(self, effect: effects.SavePart) -> None:
         """Clean the store when a checkpoint begins and the one before it has not been completed.
@@ -167,15 +179,16 @@ class RunCheckpoints:
         state = self._protocol_state(effect.commit)
         sign = self.sealed.manifest_signer() if self.sealed is not None else None
         named = [CheckpointId(*one) for one in known_manifests(context)] if sign else []
-        is_club = bool(self.spec.checkpoint.keepers)
+        is_kept = bool(self.spec.checkpoint.keepers)
+        attempt = context.saved.orders
         try:
-            header, receipts = split_header(effect.receipts) if is_club else (None, effect.receipts)
+            header, receipts = split_header(effect.receipts) if is_kept else (None, effect.receipts)
             if header is not None and BEST in state and effect.commit == context.last_step:
                 # Each writer has waited for the last validation, which may have come after the header.
                 header = replace(header, protocol=header.protocol | {BEST: state[BEST]})
             if self.keeping is not None:
                 parts = _files_by_part(CheckpointId(*place), receipts)
-                await self.keeping.until_kept(parts, [index for index, *_ in parts])
+                await self.keeping.until_kept(parts, [first for first, *_ in parts])
             completed = await asyncio.to_thread(
                 commit_checkpoint,
                 self.spec,
@@ -191,7 +204,7 @@ class RunCheckpoints:
             if self.keeping is not None:
                 await self.keeping.until_spread(CheckpointId(*place).manifest)
         except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
-            self.tell(events.SaveFailed(*place, str(error) or type(error).__name__))
+            self._fail(attempt, events.SaveFailed(*place, str(error) or type(error).__name__))
             return
         digest = bytes.fromhex(completed.manifest)
         if not self._has_rival(*place, digest):  # else those who have the other manifest announce that
@@ -217,9 +230,13 @@ class RunCheckpoints:
 
 
 def _files_by_part(id: CheckpointId, receipts: Sequence[bytes]) -> list[list[str]]:
-    """Return the paths of each part of a checkpoint, its index first. Raises ValueError."""
+    """Return the paths of each part of a checkpoint, its index first. Raises ValueError.
+
+    Torch's metadata of a stage counts as a part of one file.
+    """
     stages = [StageReceipt.from_json(json.loads(receipt)) for receipt in receipts]
-    return [
+    metadata = [[f"{id.stage(one.stage)}/{metadata_file(one.dcp, kept=True)}"] for one in stages if one.dcp]
+    return metadata + [
         [f"{id.stage(one.stage)}/{part.index_file}", *data_files(id, one.stage, part)]
         for one in stages
         for part in one.parts
@@ -232,7 +249,7 @@ def check_store(spec: ParticipantSpec) -> None:
     Raises StoreUnusableError.
     """
     url = spec.checkpoint.url
-    if not url or spec.checkpoint.keepers:
+    if not url or (spec.checkpoint.keepers and not spec.checkpoint.is_on_nodes):
         return
     try:
         store = Store.open(url)
@@ -240,7 +257,7 @@ def check_store(spec: ParticipantSpec) -> None:
             probe_rights(store, spec.name)
         else:
             check_writable(store, spec.name)
-        is_claimed = spec.run_id in read_claims(store)
+        is_claimed = spec.checkpoint.is_on_nodes or spec.run_id in read_claims(store)
     except StoreError as error:
         raise StoreUnusableError(f"{spec.name} cannot save checkpoints to checkpoint.url={url}: {error}") from error
     if not is_claimed:
@@ -303,7 +320,8 @@ def commit_checkpoint(
         manifest = replace(manifest, stages=earlier.manifest.stages)  # its writer was lost before it could announce it
     stored = commit(store, manifest) if sign is None else _commit_signed(store, manifest, sign)
     parts = sum(len(stage.parts) for stage in stages)
-    done = CheckpointCompleted(id.folder, stored.tensor_bytes, parts, 0, manifest=stored.digest if stored.seal else "")
+    named_hash = stored.digest if stored.seal or rules.is_on_nodes else ""
+    done = CheckpointCompleted(id.folder, stored.tensor_bytes, parts, 0, manifest=named_hash)
     if rules.keepers:  # each member deletes its own files, once the run has named this checkpoint
         return done
     try:  # forged checkpoints must not displace the run's own
@@ -351,21 +369,17 @@ async def keep_claim(spec: ParticipantSpec, is_responsible: Callable[[], bool]) 
 
 
 def _policy(spec: ParticipantSpec) -> RetentionPolicy:
-    rules = spec.checkpoint
-    return RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
+    return RetentionPolicy.of(spec.checkpoint)
 
 
 def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId, kept: Collection[CheckpointId] = ()) -> int:
     """Delete the checkpoints that are not kept, of this run and of those that it continues; return their number."""
-    policy = _policy(spec)
-    found = recent_catalog(store, policy)
-    others = {one.id for one in found if one.manifest and not spec.checkpoint.may_delete(one.manifest, spec.run_id)}
+    busy = {newest, *kept}
     if not spec.site.starts_all and spec.checkpoint.resumed:  # a site that restarts reads its manifest
-        others.add(spec.checkpoint.resumed)
-    others |= spec.checkpoint.pinned_ids
+        busy.add(spec.checkpoint.resumed)
     if spec.checkpoint.is_sealed:
-        others.update(last_before_gap(store, spec.run_id))
-    return len(clean_up(store, policy, time.time(), busy={newest, *kept, *others}).removed)
+        busy.update(last_before_gap(store, spec.run_id))
+    return clean_up_run(store, spec.checkpoint, spec.run_id, time.time(), busy)
 
 
 def loss_at(records: Sequence[CommitRecord], commit_number: int) -> float | None:

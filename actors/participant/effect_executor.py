@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import PeerLinks
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.event_log import EventLog
+from actors.participant.node_keeping import NodeKeeping
 from actors.participant.offloader import Offloader
 from actors.participant.storage.stable_storage import StableStorage
 from actors.shards.supervisor import ShardSupervisor
@@ -85,6 +87,8 @@ class EffectExecutor:
                 self.spawn(self.checkpoints.commit(effect))
             case effects.FetchCheckpoint() if self.checkpoints.sealed is not None:
                 self.checkpoints.sealed.fetch(effect, self.shards.execute)
+            case effects.FetchCheckpoint() if isinstance(self.checkpoints.keeping, NodeKeeping):
+                self.spawn(self.checkpoints.keeping.fetch(effect, self.shards.execute, self.tell))
             case effects.RecordHoldings(holdings):
                 self.spawn(self.checkpoints.record_holdings(holdings))
             case effects.SuspectPeer(peer, reason):
@@ -108,7 +112,10 @@ class EffectExecutor:
             case effects.Departed(reason, returns):
                 if not returns:
                     self.storage.forget()
-                self._depart(reason)
+                if isinstance(self.checkpoints.keeping, NodeKeeping):
+                    self.spawn(self.checkpoints.keeping.hand_over(partial(self._depart, reason)))
+                else:
+                    self._depart(reason)
             case effects.Failed(reason, stopped, damaged_checkpoint):
                 self.event_log.failed(reason, stopped=stopped, damaged_checkpoint=damaged_checkpoint)
             case effects.Finished():

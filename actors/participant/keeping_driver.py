@@ -338,7 +338,7 @@ class KeepingDriver:
             folder.drop_attempts(spared, completed, goes_on=self._continues and has_advanced)
         else:  # the run has no checkpoint to return to, whoever is away
             folder.drop_attempts(replace(spared, live={*spared.live, *completed}), ())
-        folder.tidy(RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0), spared)
+        folder.tidy(RetentionPolicy.of(rules), spared)
         if is_short:
             fewest = live_checkpoints(disks, run, replace(rules, keep_last=1))
             folder.drop_data(replace(spared, live=needed | fewest))
@@ -404,18 +404,29 @@ class KeepingDriver:
         possible_at = began
         disks = self._keeper.disks.values()
         self.wake()
-        while (open_ := [one for one in parts if len(people_with(one, disks)) < keepers]) or not self.has(here):
+        while (open_ := [one for one in parts if not self._is_kept(one)]) or not self.has(here):
             now = self._now()
             able = {disk.person for disk in disks if not disk.is_full}
-            lacks_people = any(len(able | people_with(one, disks)) < keepers for one in open_)
+            lacks_people = any(len(able | people_with(one, disks)) < self._keepers_needed(one) for one in open_)
             if not lacks_people and all(map(self.is_offered, [here, *open_])):
                 possible_at = now
-            if now - max(possible_at, self._keeper.progress_at) > IMPOSSIBLE_S:
+            if now - max(possible_at, self._keeper.progress_at) > self._patience_s:
                 few = f"fewer than {keepers} people are here with room for a copy (see limits.disk_gb)"
                 raise StoreError(few if lacks_people else "a member has gone before its part was copied")
             if now - max(began, self._keeper.progress_at) > STALLED_S:
                 raise StoreError(f"no file of it has reached its keepers for {STALLED_S:.0f} s")
             await asyncio.sleep(LOOK_S)
+
+    def _is_kept(self, part: Collection[str]) -> bool:
+        return len(people_with(part, self._keeper.disks.values())) >= self._keepers_needed(part)
+
+    def _keepers_needed(self, part: Collection[str]) -> int:
+        return self._rules.keepers
+
+    @property
+    def _patience_s(self) -> float:
+        """How long a file may be with nobody who is present."""
+        return IMPOSSIBLE_S
 
     async def until_spread(self, manifest: str) -> None:
         """Wait until enough people have a manifest, and for a moment until all have. Raises StoreError."""

@@ -59,6 +59,7 @@ class MeshActor:
 
     def __init__(self, spec: ParticipantSpec) -> None:
         # A driver imports this class only to call it, and needs none of the protocols' several hundred modules.
+        from actors.participant.own_store import with_own_store
         from actors.participant.process import ParticipantProcess
 
         keep_heap(KEPT_HEAP)
@@ -66,7 +67,8 @@ class MeshActor:
         me = context.current_actor
         self._spec = spec
         self._loop = asyncio.SelectorEventLoop()  # not uvloop, which Ray installs if it is there
-        self._process = ParticipantProcess(spec, lambda: ray.kill(me, no_restart=True))
+        self._own_spec = with_own_store(spec, context.get_node_id())
+        self._process = ParticipantProcess(self._own_spec, lambda: ray.kill(me, no_restart=True))
         self._is_restarted = bool(context.was_current_actor_reconstructed)
         self._is_stopping = False
         self._listen_for_signals()
@@ -131,7 +133,7 @@ class MeshActor:
         from actors.participant.checkpoints import check_store
 
         self._check_not_restarted()
-        check_store(self._spec)
+        check_store(self._own_spec)
         opened: tuple[str, bytes, bool] = self._wait(self._process.open(new_run=new_run))
         return opened
 
@@ -277,6 +279,10 @@ class MeshActor:
     def delete_trace(self, name: str) -> None:
         """Delete a trace that the driver has stored."""
         self._process.traces.delete(name)
+
+    def on_disk(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function of `node_folders.py` on this node. Unlike a task, that also works while the node drains."""
+        return function(*arguments)
 
     def written_decisions(self, after: int) -> Sequence[ProvenDecision]:
         """See `ReportSinkOpener.written_decisions`."""

@@ -42,6 +42,7 @@ from actors.participant.decision_history import DecisionHistory
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
 from actors.participant.keeping_driver import KeepingDriver
+from actors.participant.node_keeping import NodeKeeping
 from actors.participant.published_version import PublishedVersion
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
 from actors.participant.sealed_store import SealedStore
@@ -363,7 +364,10 @@ class ParticipantRuntime:
         self._admission.slot = lambda: context.paxos.slot
         if self.log.history is not None:
             context.history = self.log.history.since
-        if spec.checkpoint.keepers:
+        if spec.checkpoint.is_on_nodes:
+            checkpoints.keeping = self.keeping = NodeKeeping(spec, context, self._peers.send, report)
+            self._spawn(self.keeping.keep())
+        elif spec.checkpoint.keepers:
             person = person_of(self.transport.peer_id, context.setup.group, context.setup.ticket)
             checkpoints.keeping = self.keeping = KeepingDriver(spec, context, person, self._peers.send, report)
             if agreed is not None:
@@ -439,7 +443,7 @@ class ParticipantRuntime:
             self.serving.follow(context, self._published, self._other_versions)
 
     def _from_shards(self, event: events.Event) -> None:
-        if isinstance(event, events.PartSaved) and self.keeping is not None:
+        if isinstance(event, events.PartSaved | events.StageFinalized) and self.keeping is not None:
             self.keeping.wake()
         if isinstance(event, events.StageFinalized) and self._checkpoints is not None:
             event = self._checkpoints.with_header(event)
@@ -502,6 +506,8 @@ class ParticipantRuntime:
             self.log.left(reason)
         if self.log.ended_at is None:
             self.gossip.update(state=MemberState.DRAINING)
+        if isinstance(self.keeping, NodeKeeping):
+            self.keeping.begin_leaving()
         self.handle(events.LeaveRequested(reason))
 
     def interrupt(self, reason: str) -> None:

@@ -18,7 +18,7 @@ class CheckpointCompleted(RunEvent):
     clean_up_error: str = ""
     """Why older checkpoints could not be removed; empty otherwise."""
     manifest: str = ""
-    """The hash of the manifest, if the checkpoint is sealed."""
+    """The hash of the manifest, if the checkpoint is sealed or on the participants' disks."""
 
     @property
     def sentence(self) -> str:
@@ -98,14 +98,12 @@ class CheckpointSuperseded(RunEvent):
 
 
 @event("checkpoint", Severity.WARNING)
-class StoreNotShared(RunEvent):
-    """The folder that `checkpoint.keep_model` has chosen is not on all machines, so the run has no store."""
+class CheckpointsNotMirrored(RunEvent):
+    """The driver's folder does not take the checkpoints that the nodes keep. That is tried again."""
 
     url: str
-    template = (
-        "this run does not keep its model: not all of its machines can write to {url}. Set checkpoint.url to a bucket "
-        "or a folder that they share"
-    )
+    error: str
+    template = "checkpoints cannot be copied to {url}, and are only on the nodes for now: {error}"
 
 
 @event("checkpoint", Severity.WARNING)

@@ -34,7 +34,6 @@ from actors.steps.core.effects import ExportGradient
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
-from checkpoint.format.names import ascii_name
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.finite import FiniteGuard, InputNotFiniteError, are_finite
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
@@ -599,7 +598,7 @@ class Shard:
         spec = self._spec
         timeline = operation.timeline
         commit = operation.commit
-        url = spec.checkpoint.resume if operation.first else spec.checkpoint.url
+        url = operation.url or (spec.checkpoint.resume if operation.first else spec.checkpoint.url)
         self._detach()
         try:
             place = (url, timeline, commit)
@@ -622,7 +621,7 @@ class Shard:
         several = self._spec.local.world_size > 1
         averages = self._spec.saves_averages(operation.commit, ends_early=operation.ends_early)
         if self._rank == 0 or self._own is not None:
-            writer = ascii_name(self._spec.name)
+            writer = self._spec.writer_name(parts)
             place = (self._spec.checkpoint.url, operation.timeline, operation.commit)
             self._saver.begin(
                 place,

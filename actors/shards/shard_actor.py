@@ -20,6 +20,7 @@ import numpy as np
 import ray
 
 from actors.interface.serving_setup import kept_channels
+from actors.keeping.driver_folder import register_driver_folders
 from actors.serving.config import PublishedCheckpoint
 from actors.serving.draft_models import draft_source, has_room
 from actors.shards import direct_channel
@@ -142,6 +143,8 @@ class ShardActor:
         from sharding.generation.engine import ServingEngine
 
         spec = self._spec
+        if spec.checkpoint.copies:
+            register_driver_folders()
         if spec.checkpoint.url:  # it takes seconds, in which the first checkpoint would be overtaken by the next
             importlib.import_module("torch.distributed.checkpoint")
         sections = Sections.taken_from(spec, local=self._local)

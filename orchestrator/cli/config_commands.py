@@ -18,7 +18,7 @@ from checkpoint.storage.user_folders import absolute_path
 from orchestrator.cli.declaring import Handler
 from orchestrator.cli.joining.examine import examine_ticket
 from orchestrator.config.job_files import check_outside_job
-from orchestrator.config.loading import given_keys, load
+from orchestrator.config.loading import command_defaults, given_keys, load
 from orchestrator.config.paths import REPORT
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
@@ -42,7 +42,9 @@ def _with_config(check: Check) -> Callable[[Work], Handler]:
     def decorate(work: Work) -> Handler:
         @wraps(work, assigned=("__name__", "__qualname__", "__doc__"))
         def handler(options: argparse.Namespace, console: Console) -> int:
-            config = load(options.config, options.set, partial(_resumes_format_1, dry_run=options.dry_run))
+            defaults = command_defaults(getattr(options, "command", ""), given_keys(options.config, options.set))
+            resumes_format_1 = partial(_resumes_format_1, dry_run=options.dry_run)
+            config = load(options.config, options.set, resumes_format_1, defaults=defaults)
             if getattr(options, "verbose", False):
                 config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
             if options.dry_run:

@@ -81,6 +81,10 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         config = next((one for one in map(from_yaml, texts) if one.site.manages), None)
         if config and not wait_for_stop(config, watch.has_ended, last_checkpoint_limit_s(config), console):
             answers_in_time([actor.stop.remote(REASON, save=False) for actor in actors.values()], ANSWER_S)
+        elif config and config.checkpoint.copies:
+            from orchestrator.run.mirror.control import wait_for_mirror
+
+            wait_for_mirror(config.checkpoint, partial(console.print, highlight=False, markup=False, soft_wrap=True))
         _wait_while(lambda: bool(connection.actors()))
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):

@@ -190,6 +190,14 @@ def paths_in_sources(
             yield from written_paths(read())
 
 
+def command_defaults(command: str, given: Collection[str]) -> dict[str, Any]:
+    """Return the `defaults` of `load` for a command. `given` is what `given_keys` returns.
+
+    A run on a cluster keeps its model. The setting's own default stays, since stored configs leave it out.
+    """
+    return {"checkpoint.keep_model": True} if command == "train" and "serve.only" not in given else {}
+
+
 def _composed(given: Given) -> RunConfig:
     preset = given.get("model.preset", ModelConfig.preset)
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})

@@ -7,6 +7,7 @@ that was decided at their start, such as the checkpoint and the timeline, so not
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,12 +22,15 @@ from orchestrator.run.control.run_connection import RunConnection
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import keep_local_cluster
 from orchestrator.run.local.orphans import differing_settings
+from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.launcher import LaunchedParticipant
 from orchestrator.run.participants.report import ReportOpener
 
 ANSWER_S = 60.0
 """The time that the participants have to answer. Ray needs a part of it to restart one that was killed."""
+STRAYS_S = 120.0
+"""Ray ends a node, with its participants, about a minute after it has lost its head."""
 MAX_NAMED = 3
 
 
@@ -60,6 +64,8 @@ def find_living_site(note: ActiveRun, given: RunConfig, connect: Callable[[str, 
         actors = RunConnection(note.run_id, note.address, "").actors()
         own = {name: actor for name, actor in actors.items() if name in (given.site.names or actors)}
         if not own:
+            if given.site.starts_all:
+                _wait_for_strays(note.run_id)
             return None
         _check_same_command(note, given)
         specs = answers_in_time([actor.spec.remote() for actor in own.values()], ANSWER_S)
@@ -75,6 +81,13 @@ def find_living_site(note: ActiveRun, given: RunConfig, connect: Callable[[str, 
         connection.pop_all()
     participants = tuple(LaunchedParticipant(spec, own[spec.name]) for spec in specs)
     return LivingSite(note, _with_own_sections(opener.config, given), participants, genesis)
+
+
+def _wait_for_strays(run_id: str) -> None:
+    """Wait for participants that the cluster does not know, since its head is new. They keep their store in use."""
+    deadline = time.monotonic() + STRAYS_S
+    while is_under_way(run_id) and time.monotonic() < deadline:
+        time.sleep(1.0)
 
 
 def _check_same_command(note: ActiveRun, given: RunConfig) -> None:

@@ -19,7 +19,6 @@ from actors.faults.log import FaultLog
 from actors.interface.errors import (
     CannotStartError,
     DiedAtStartError,
-    StoreUnusableError,
     innermost_cause,
     is_explained,
     reason,
@@ -30,7 +29,6 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.attachment import DriverAttached
 from actors.run_events.base import RunEvent
-from actors.run_events.checkpoints import StoreNotShared
 from actors.run_events.driver import CheckpointSkipped, LaunchRepeated, StartedByJob
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
@@ -70,6 +68,7 @@ from orchestrator.run.local.local_cluster import LocalCluster, wait_while_kept
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
+from orchestrator.run.mirror.collecting import collect_before_start
 from orchestrator.run.monitoring.driver_faults import DriverFaults
 from orchestrator.run.monitoring.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
 from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
@@ -149,7 +148,10 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     kind = kind_of_site(config)
     is_quiet = not (kind.needs_warnings or config.telemetry.verbose)
     is_named_by_job = config.ray.address == SLURM and not config.run_id
-    config = with_store(resolve_config(config, None if is_quiet else console, news.append), say)
+    config = resolve_config(config, None if is_quiet else console, news.append)
+    if not local:
+        collect_before_start(config, say)
+    config = with_store(config, say)
     if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
         config = dataclasses.replace(config, run_id=resumed_open_run(config) or config.run_id)
     start = resolve_checkpoint(config, news.append, say=say)
@@ -273,7 +275,8 @@ class Driver:
         resumes = self._living is not None or continues_report(start)
         try:
             with sigterm_raises(), contextlib.ExitStack() as opened:
-                for feature in features_of(self._context(start)):
+                context = dataclasses.replace(self._context(start), has_own_cluster=terminal is not None)
+                for feature in features_of(context):
                     self._features.append(feature)
                     opened.enter_context(feature.opened())
                 self._set_up(start, terminal, resumes)
@@ -340,6 +343,8 @@ class Driver:
         if has_ray:
             self._end_for_guests(outcome, failure)
             _end_participants(self._started, quick=outcome == "stopped")
+            for feature in self._features:
+                feature.released()
         if self._note is not None:  # the run id was free on this cluster, so its files are those of this run
             _delete_files(self._config, self._note)
         if has_ray and self._cluster is not None and outcome == "stopped":  # `tessera stop` may still be asking
@@ -417,15 +422,14 @@ class Driver:
         )
         if finished and is_kept and is_saved(config, events):
             delete_snapshots(one.spec for one in self._started)
-        if finished and is_kept and has_store(config, events) and self._site.chooses_start and not console.quiet:
+        if finished and is_kept and has_store(config) and self._site.chooses_start and not console.quiet:
             show_model_in_use(config, console)
         return EXIT_CODES["failed" if finished and not (is_complete and is_kept) else outcome]
 
     def _train(self, start: RunConfig) -> str:
         """Launch and monitor the participants; return `finished` or `stopped`. Raises RunFailedError.
 
-        If the checkpoint to resume from turns out to be damaged, start again from the one before it. If the
-        machines do not share the folder that `checkpoint.keep_model` has chosen, start again without a store.
+        If the checkpoint to resume from turns out to be damaged, start again from the one before it.
         """
         asked = self._config.checkpoint
         is_chosen = asked.resumed is not None  # a user who names a checkpoint gets it, whatever its loss
@@ -446,12 +450,6 @@ class Driver:
                 self.telemetry.report(CheckpointSkipped(damaged.folder, f"{error}. Trying the checkpoint before it."))
                 skip = skip | {damaged}
                 unusable = error
-            except ray.exceptions.RayTaskError as error:
-                is_optional = asked.keep_model and asked.url not in ("", asked.resume)
-                if not (is_optional and isinstance(innermost_cause(error), StoreUnusableError)):
-                    raise
-                self.telemetry.report(StoreNotShared(asked.url))
-                asked = dataclasses.replace(asked, url="")
             _end_participants(self._started, quick=False)
             self._started.clear()
             try:
@@ -460,6 +458,9 @@ class Driver:
                 raise unusable or error from None  # there is no checkpoint before it
 
     def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:
+        if self._living is None or config is not self._living.config:
+            for feature in self._features:
+                config = feature.before_launch(config)
         report = ReportOpener(config, self._command_line, str(self._folder))
         genesis = self._participants(config, report)
         if genesis is not None:

@@ -61,6 +61,7 @@ class SiteEnding:
         self._features = features
         self._console = console
         self._interrupt = interrupt
+        self._have_stopped = False
         self._is_job = isinstance(interrupt, TerminatedError) and bool(submission_id())
         """`ray job stop` soon kills this process. Participants outlive it, and finish by themselves."""
 
@@ -103,13 +104,14 @@ class SiteEnding:
         has_stopped = wait_for_stop(config, self._has_ended, limit_s, self._console)
         if not has_stopped and self._is_job and config.checkpoint.url:
             self._telemetry.finish("stopped", "the job was stopped")
-            self._exit(EXIT_CODES["stopped"], is_saving=has_store(config, self._telemetry.events()))
+            self._exit(EXIT_CODES["stopped"], is_saving=has_store(config))
 
     def _has_ended(self) -> bool:
         if is_cluster_gone():
             self._notify("The Ray cluster has ended, and the participants with it.")
             return True
-        return self._monitor.has_ended()
+        self._have_stopped = self._have_stopped or self._monitor.has_ended()
+        return self._have_stopped and not any(feature.is_saving() for feature in self._features)
 
     def go_away(self) -> None:
         """Let this site's participants save their state and end, so that they can come back."""

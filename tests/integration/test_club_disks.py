@@ -190,4 +190,4 @@ def test_keepers_find_and_repair_damage_in_files_that_nobody_asks_for(monkeypatc
         assert sorted(status.copies) == [1, 1, 2]
         console = Console(width=200, record=True)
         console.print(render_status(status))
-        assert f"checkpoint {saved(world)} with the people who are here: stage 0: 2, " in console.export_text()
+        assert f"checkpoint {saved(world)} within reach: stage 0: 2, " in console.export_text()

@@ -221,7 +221,7 @@ def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: 
     assert {name.rpartition("/")[0] for name in names if name.count("/") == 3} == {
         f"tessera/{RUN}/stage-{stage}" for stage in range(2)
     }
-    assert len(names) == 4, "each participant has one shard"
+    assert len(names) == 5, "each participant has one shard, and one actor copies the checkpoints"
     assert len(processes(head)) >= 5
     assert with_torch(head) == ["ray::ShardActor"] * 2, "neither the driver nor a mesh process imports it"
     own = os.nice(0)
@@ -239,6 +239,9 @@ def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: 
     assert [event["data"]["submission_id"] for event in report["events"] if event["kind"] == "job"] == [RUN]
     assert "Traceback" not in jobs.get_job_logs(RUN)
     wait_for(lambda: not actors() and not processes(head), "the end of all actors and processes")
+    [store] = (head.folder / "tessera" / "models").iterdir()
+    assert newest_good(Store.open(str(store)))[0].id.commit >= committed(head.folder / "tessera", RUN)
+    assert not (store / ".nodes").exists()
     assert [group for group in list_placement_groups(address=head.url) if group.state != "REMOVED"] == []
 
 

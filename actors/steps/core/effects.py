@@ -290,6 +290,8 @@ class FetchCheckpoint:
     manifest: str = ""
     """In a sealed run, the hash that the manifest must have. The participant adds it, and `keys`, for its shards."""
     keys: tuple[bytes, ...] = field(default=(), repr=False)
+    url: str = field(default="", repr=False)
+    """Where the participant has found the checkpoint, if not in the store that its settings name."""
 
 
 @dataclass(frozen=True)

@@ -223,8 +223,8 @@ class StepSetup(StepSections):
 
     @property
     def orders_checkpoints(self) -> bool:
-        """Whether the leader orders a checkpoint that is needed, again and again, instead of doing without it."""
-        return self.hosted
+        """Whether the leader may order a checkpoint anew, since its parts may have gone with their writer's disk."""
+        return self.hosted or self.checkpoint.is_on_nodes
 
     @property
     def rounds(self) -> Rounds:

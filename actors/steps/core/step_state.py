@@ -214,6 +214,8 @@ class SavedStates:
     """Checkpoints of this run that were in the store when it was last listed, without those that have diverged."""
     listed_at: float = -math.inf
     """When that was."""
+    orders: int = 0
+    """How often a leader has ordered a checkpoint anew."""
     manifests: dict[tuple[int, int], bytes] = field(default_factory=dict)
     """The newest sealed checkpoints that members have announced -> hash of the manifest."""
     older_manifests: dict[tuple[int, int], bytes] = field(default_factory=dict, kw_only=True)

@@ -162,6 +162,8 @@ class CheckpointSaver(Part):
         now = self._now
         if now is None or not context.setup.checkpoint.keepers or now.place <= context.saved.failed_checkpoint:
             return False
+        if now.is_interrupted and context.setup.checkpoint.is_on_nodes:  # a lost node does not bring its part back
+            return False
         return len(now.stages) == context.setup.stages and context.now - now.began < self._copy_s
 
     @property
@@ -228,6 +230,7 @@ class CheckpointSaver(Part):
             context.ignore("an order for a checkpoint that is not the leader's")
         elif context.setup.checkpoint_interval:
             self.forget()
+            context.saved.orders += 1
             context.out.append(effects.ListCheckpoints())  # it may be complete, and its announcement lost
             self._writers.failed_at.clear()
             context.saved.failed_checkpoint = NO_CHECKPOINT

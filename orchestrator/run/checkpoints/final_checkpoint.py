@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.markup import escape
 
 from actors.interface.status import Event
-from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten, StoreNotShared
+from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten
 from actors.run_events.run_end import LessonLearned, StoppedEarly
 from actors.run_events.steering import SettingsSteered
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, inspect
@@ -57,7 +57,7 @@ def show_checkpoint(
         again = "continues the training" if config.site.trains else "serves the model again"
         say_model(console, f"The same command {again}.")
         return True
-    if not has_store(config, events):
+    if not has_store(config):
         say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))
         return problem is None or not finished or not config.site.manages
     try:
@@ -129,17 +129,17 @@ def _best_line(last: Manifest) -> str:
     return line
 
 
-def has_store(config: RunConfig, events: Iterable[Event]) -> bool:
-    """Whether a run has a place for checkpoints that all its machines reach. A sealed one is not its guests'."""
+def has_store(config: RunConfig) -> bool:
+    """Whether a run has a place for checkpoints. A sealed one is not its guests'."""
     if config.checkpoint.is_sealed and not (config.site.manages or config.mesh.hosted):
         return False
-    return bool(config.checkpoint.url) and not any(event.name == StoreNotShared.__name__ for event in events)
+    return bool(config.checkpoint.url)
 
 
 def is_saved(config: RunConfig, events: Sequence[Event]) -> bool:
     """Whether a finished run for which `show_checkpoint` has returned True has a last checkpoint, here or elsewhere."""
     elsewhere = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
-    if has_store(config, events) or final_commit(config, events) in elsewhere:
+    if has_store(config) or final_commit(config, events) in elsewhere:
         return True
     with contextlib.suppress(StoreError):  # a guest's sealed store
         found = catalog(Store.open(config.checkpoint.url)) if config.checkpoint.url else []
@@ -165,7 +165,7 @@ def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
         there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"
         return f"The model is not kept on this machine. The run's owner {there}."
     how = "checkpoint.keep_model=true, or checkpoint.url to a folder"
-    if not config.site.starts_all or config.checkpoint.url:
+    if not config.site.starts_all:
         how = "checkpoint.url to a bucket or a folder that all machines share"
     return f"The model {tense} kept. To keep it, set {how}."
 

@@ -22,8 +22,10 @@ from orchestrator.run.features.club_scores import WantedScores
 from orchestrator.run.features.earlier_cuts import EarlierCuts
 from orchestrator.run.features.evaluations import ScheduledEvaluations, evaluation_job
 from orchestrator.run.features.feature import DriverContext, Feature
+from orchestrator.run.features.mirrored_checkpoints import MirroredCheckpoints
 from orchestrator.run.features.missed_records import MissedRecords
 from orchestrator.run.features.profiler_traces import ProfilerTraces
+from orchestrator.run.mirror.collecting import may_keep_on_nodes
 from orchestrator.run.participants.report import continues_report
 from orchestrator.run.participants.voter_removal import removal_by_setting
 from orchestrator.run.preparation.layout_summary import layout_lines
@@ -45,6 +47,9 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     if config.telemetry.profile_steps and site.trains:
         yield ProfilerTraces(context)
     yield VoterRemoval(context)
+    is_mirrored = bool(config.checkpoint.copies) if context.has_attached else not context.has_own_cluster
+    if is_mirrored and may_keep_on_nodes(config):
+        yield MirroredCheckpoints(context)
     if config.layout.reserved_stages and site.founds and site.trains:
         from orchestrator.run.features.door import DoorAndPage
 

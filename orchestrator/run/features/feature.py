@@ -34,6 +34,8 @@ class DriverContext:
     """Whether the user has named the checkpoint to resume from."""
     has_attached: bool = False
     """Whether this driver has taken the place of a dead one."""
+    has_own_cluster: bool = True
+    """Whether the Ray cluster begins and ends with this run."""
 
     @property
     def is_owner(self) -> bool:
@@ -62,6 +64,10 @@ class Feature:
     def connected(self) -> None:
         """Ray is connected, and the report files are open."""
 
+    def before_launch(self, config: RunConfig) -> RunConfig:
+        """Return the config with which participants are launched. Those of an earlier launch have ended."""
+        return config
+
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
         """The participants run with this config. After a damaged checkpoint, this is called again with another one."""
 
@@ -74,6 +80,10 @@ class Feature:
     def stopping(self) -> None:
         """The driver begins to stop the run, and may be killed before it has ended."""
 
+    def is_saving(self) -> bool:
+        """Return whether a stop has to wait on, although the participants have stopped. It may take a moment."""
+        return False
+
     def finish(self) -> None:
         """The run has trained its last step."""
 
@@ -82,6 +92,9 @@ class Feature:
 
     def close(self) -> None:
         """The driver is about to end its participants. This is also called if an earlier hook has failed."""
+
+    def released(self) -> None:
+        """The driver has ended its participants, and Ray is still connected."""
 
     def ended(self) -> None:
         """The participants have ended, and the report is about to be closed."""

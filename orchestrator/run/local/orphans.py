@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+from pathlib import Path
 
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, RunConfig
@@ -47,7 +48,8 @@ def orphaned_run(config: RunConfig) -> ActiveRun | None:
     """
     if not command_settings(config):
         return None
-    for path in sorted(runs_folder().glob("*.json")):
+    # The note of a run that was lost with its head stays, and a new head may answer at the same address.
+    for path in sorted(runs_folder().glob("*.json"), key=_written_at, reverse=True):
         note = ActiveRun.read(path)
         if note is None or not note.settings or path.stem != site_claim_name(note.run_id, config):
             continue
@@ -57,3 +59,9 @@ def orphaned_run(config: RunConfig) -> ActiveRun | None:
                 note.check_reachable()
                 return note
     return None
+
+
+def _written_at(path: Path) -> float:
+    with contextlib.suppress(OSError):  # its run may just have ended
+        return path.stat().st_mtime
+    return 0.0

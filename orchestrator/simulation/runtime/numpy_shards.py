@@ -288,9 +288,8 @@ class NumpyShardGroup:
         timeline = operation.timeline
         commit = operation.commit
         part = operation.part
-        place = PartPlace(
-            CheckpointId(timeline, commit), self._spec.stage.index, part, operation.parts, self._spec.name
-        )
+        writer = self._spec.writer_name(operation.parts)
+        place = PartPlace(CheckpointId(timeline, commit), self._spec.stage.index, part, operation.parts, writer)
         inventory, tensors = await drawn
         try:
             store = Store.open(self._spec.checkpoint.url)

@@ -164,7 +164,7 @@ def _copies(status: MeshStatus) -> list[Text]:
         return []
     fewest = min(status.copies)
     counts = ", ".join(f"stage {stage}: {copies}" for stage, copies in enumerate(status.copies))
-    line = f"copies of checkpoint {status.copies_commit} with the people who are here: {counts}"
+    line = f"copies of checkpoint {status.copies_commit} within reach: {counts}"
     return [Text(line, "dim" if fewest > 1 else "yellow" if fewest else "bold red")]
 
 

@@ -140,7 +140,7 @@ def test_the_retention_policy_has_the_hours_of_the_config_in_seconds(
         seen.append((policy, now, set(busy)))
         return SimpleNamespace(removed=())
 
-    monkeypatch.setattr(module, "clean_up", watch)
+    monkeypatch.setattr("checkpoint.retention.clean_up", watch)
     monkeypatch.setattr(module.time, "time", lambda: 500.0)
     committed(spec_for(tmp_path, keep_last=4, keep_every_n=7, keep_hours=0.5), 10)
     assert seen == [(RetentionPolicy(4, 7, 1800.0), 500.0, {CheckpointId(0, 10)})]
@@ -160,7 +160,7 @@ def test_a_checkpoint_is_complete_even_if_the_clean_up_fails(tmp_path: Path, mon
     def broken(*given: Any, **more: Any) -> None:
         raise StoreError("no answer")
 
-    monkeypatch.setattr(module, "clean_up", broken)
+    monkeypatch.setattr("checkpoint.retention.clean_up", broken)
     completed = committed(spec_for(tmp_path), 10)
     assert (completed.folder, completed.clean_up_error) == ("t0000-c0000000010", "no answer")
     assert completed.sentence.endswith("; older checkpoints could not be deleted: no answer")

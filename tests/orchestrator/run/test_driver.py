@@ -22,7 +22,6 @@ import ray.exceptions
 from rich.console import Console
 from rich.live import _RefreshThread
 
-from actors.interface.errors import StoreUnusableError
 from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointNotWritten
@@ -97,6 +96,8 @@ class Scene:
         ))  # fmt: skip
         monkeypatch.setattr(site_ending, "ray", driver.ray)
         monkeypatch.setattr(driver, "connect_driver", lambda *_, **__: None)
+        monkeypatch.setattr(driver, "collect_before_start", lambda *_: None)
+        monkeypatch.setattr(choice, "may_keep_on_nodes", lambda config: False)
         monkeypatch.setattr(driver, "share_cluster", lambda config, *_, **__: config)
         monkeypatch.setattr(driver, "launch", self._launch)
         monkeypatch.setattr(driver, "check_unused", lambda config: None)
@@ -222,17 +223,6 @@ def test_a_second_ctrl_c_skips_the_last_checkpoint_and_says_what_is_lost(scene: 
     assert scene.run("checkpoint.keep_model=true")[0] == 130
     assert "Ctrl+C skips it.\nThe last checkpoint is skipped.\n" in screen.getvalue()
     assert screen.getvalue().splitlines()[-1].startswith("The model was not kept: ")
-
-
-def test_a_run_whose_machines_share_no_folder_trains_and_says_that_its_model_is_not_kept(scene: Scene) -> None:
-    screen = io.StringIO()
-    unusable = ray.exceptions.RayTaskError("open", "", StoreUnusableError("another folder")).as_instanceof_cause()
-    scene.results, scene.console = [raises(unusable), lambda: "finished"], Console(file=screen)
-    assert scene.run("checkpoint.keep_model=true")[0] == 0
-    assert [bool(config.checkpoint.url) for config in scene.launched] == [True, False]
-    assert screen.getvalue().endswith("set checkpoint.url to a bucket or a folder that all machines share.\n")
-    scene.results = [raises(unusable)]
-    assert scene.run(f"checkpoint.url={scene.folder / 'kept'}")[0] == 1, "a store that the user has named is needed"
 
 
 def test_the_report_names_an_error_that_the_driver_does_not_expect(scene: Scene) -> None:

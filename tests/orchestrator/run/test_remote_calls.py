@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from actors.participant.mesh_actor import MeshActor
+from orchestrator.run.mirror.actor import CheckpointMirror
 
 ROOT = Path(__file__).resolve().parents[3]
 FILES = [path for folder in ("cli", "run") for path in sorted((ROOT / "orchestrator" / folder).rglob("*.py"))]
@@ -30,7 +31,7 @@ def remote_calls() -> list[tuple[str, ast.Call]]:
 
 @pytest.mark.parametrize(("method", "call"), remote_calls(), ids=lambda value: value if isinstance(value, str) else "")
 def test_a_remote_call_fits_the_method_of_the_mesh_actor(method: str, call: ast.Call) -> None:
-    actor: Any = MeshActor
+    actor: Any = CheckpointMirror if "mirror" in ast.unparse(call.func) else MeshActor
     signature = inspect.signature(getattr(actor.__ray_metadata__.modified_class, method))
     keywords = {keyword.arg: None for keyword in call.keywords if keyword.arg is not None}
     if not any(isinstance(argument, ast.Starred) for argument in call.args):

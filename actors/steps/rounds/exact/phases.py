@@ -87,15 +87,18 @@ class WorkPhase(BaseWorkPhase):
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough.
 
-        If leaders order checkpoints, as in a club, there is no time limit: members come back, and free their disks.
+        In a club there is no time limit: members come back, and free their disks.
         """
         context = self._context
-        if context.setup.orders_checkpoints and context.setup.checkpoint_interval:
+        if context.setup.hosted and context.setup.checkpoint_interval:
             context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
             return self._checkpoint_saver.order(self._slot.member_reports.workers())
         left = context.times.decided_at + self._save_limit_s() - context.now
         if self._checkpoint_saver.settled or left <= 0 or context.step <= context.setup.first_commit:
             return True
+        if context.setup.orders_checkpoints and not self._slot.member_reports.missing_stages():
+            self._checkpoint_saver.order_if_interrupted(self._slot.member_reports.workers())
+            left = min(left, context.setup.heartbeat_s)
         context.timeouts.after(context.now, ("saving",), left, "")
         return False
 

@@ -177,7 +177,9 @@ class BaseWorkPhase(Phase, ABC):
         if self._validated_at is None:
             self._validated_at = context.now
         saver = self._checkpoint_saver
-        can_order = setup.orders_checkpoints and setup.checkpoint_interval > 0
+        can_order = setup.hosted and setup.checkpoint_interval > 0
+        if setup.checkpoint.is_on_nodes:
+            saver.order_if_interrupted(self._slot.member_reports.workers())
         is_over = saver.order(self._slot.member_reports.workers()) if can_order else saver.settled
         if is_over or context.now >= self._validated_at + self._save_limit_s():
             return True
