@@ -149,8 +149,9 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     is_quiet = not (kind.needs_warnings or config.telemetry.verbose)
     is_named_by_job = config.ray.address == SLURM and not config.run_id
     config = resolve_config(config, None if is_quiet else console, news.append)
-    if not local:
-        collect_before_start(config, say)
+    if not local and (finished := collect_before_start(config, say)):
+        say(f"There is nothing left to train. The finished model is in {finished}.")
+        return EXIT_CODES["finished"]
     config = with_store(config, say)
     if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
         config = dataclasses.replace(config, run_id=resumed_open_run(config) or config.run_id)

@@ -115,7 +115,7 @@ def _other_trainings(models: Path, config: RunConfig) -> list[str]:
         with contextlib.suppress(ValueError, LookupError, TypeError):  # what cannot be read cannot be continued
             manifest, _ = newest_good(store := Store.open(str(folder)))
             steps = saved_settings(manifest)["train"]["steps"]
-            if _has_ended(manifest, steps) or is_same_folder(str(folder), config.checkpoint.resume):
+            if is_last_checkpoint(manifest, steps) or is_same_folder(str(folder), config.checkpoint.resume):
                 continue
             if has_same_shape(manifest, config) and not is_used_here(store):
                 found.append((manifest, str(folder)))
@@ -169,7 +169,7 @@ def _is_unfinished(url: str, config: RunConfig) -> bool:
         newest, _ = newest_good(Store.open(url))
         if not saved_settings(newest) or not is_same_training(newest, config):
             return False
-        return not _has_ended(newest, config.train.steps)
+        return not is_last_checkpoint(newest, config.train.steps)
     except ValueError:  # claiming the store says what is wrong with it
         return False
 
@@ -186,12 +186,12 @@ def _is_of_this_job(url: str, config: RunConfig) -> bool:
         newest, _ = newest_good(Store.open(url))
         if newest.run != config.run_id or not saved_settings(newest) or not is_same_training(newest, config):
             return False
-        return is_requeued or not _has_ended(newest, config.train.steps)
+        return is_requeued or not is_last_checkpoint(newest, config.train.steps)
     except ValueError:
         return False
 
 
-def _has_ended(manifest: Manifest, steps: int) -> bool:
+def is_last_checkpoint(manifest: Manifest, steps: int) -> bool:
     """Whether a checkpoint is the last one of a training that was configured with this many steps."""
     steered = History.from_text(str(manifest.data_position.get(CHANGES, ""))).values
     updates = saved_run(manifest).codec_steps.updates_before(manifest.id.commit)

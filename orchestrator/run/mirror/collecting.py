@@ -15,8 +15,10 @@ from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.own_training import is_same_training
+from orchestrator.run.checkpoints.store_choice import is_last_checkpoint
 from orchestrator.run.checkpoints.store_claim import why_in_use
 from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_driver, disconnect
+from orchestrator.run.ending.interrupts import handlers_kept
 from orchestrator.run.local.local_cluster import is_local_cluster
 from orchestrator.run.mirror.control import CopyLines, end_mirror, mirrored_launches, wait_for_mirror
 from orchestrator.run.mirror.copying import LaunchCopies, Source, find_sources
@@ -69,30 +71,35 @@ def collect_own(config: RunConfig, notify: Callable[[str], None]) -> None:
             notify(f"{error} They stay there, and the same command fetches them.")
 
 
-def collect_before_start(config: RunConfig, notify: Callable[[str], None]) -> None:
+def collect_before_start(config: RunConfig, notify: Callable[[str], None]) -> str:
     """Connect to the cluster for a moment, and take what earlier starts of this command have left on its nodes.
 
-    Call it before the store is chosen. The config has its data fingerprint. Raises ConfigError.
+    Call it before the store is chosen. The config has its data fingerprint. Returns what `collect` does, and raises
+    ConfigError.
     """
     rules = config.checkpoint
     saves_to_folder = bool(own_folder(config)) if rules.url else rules.keep_model
     if not (saves_to_folder and may_keep_on_nodes(config) and config.site.trains):
-        return
+        return ""
     try:
-        connect_driver(config, None)
+        with handlers_kept():
+            connect_driver(config, None)
     except ClusterUnreachableError:  # the driver says so, unless the settings have a mistake
-        return
+        return ""
     try:
-        collect(config, live_nodes(), notify)
+        return collect(config, live_nodes(), notify)
     finally:
         disconnect()
 
 
-def collect(config: RunConfig, nodes: Iterable[Disk], notify: Callable[[str], None], own: Collection[str] = ()) -> None:
+def collect(config: RunConfig, nodes: Iterable[Disk], notify: Callable[[str], None], own: Collection[str] = ()) -> str:
     """Bring the checkpoints that ended launches of this training have left, and delete them on the nodes.
 
     `own` has the `checkpoint.copies` of those that this driver has ended. Raises ConfigError if its folder fails.
+
+    Returns the folder into which it has brought the finished model of an earlier start; empty if there is none.
     """
+    finished = ""
     launches = _launches(config, nodes, notify)
     for copies in sorted(launches, key=lambda copies: copies.name not in own):
         try:
@@ -101,12 +108,15 @@ def collect(config: RunConfig, nodes: Iterable[Disk], notify: Callable[[str], No
                 copies.delete_if_replaced()
             elif _is_left_over(copies, config, notify):
                 end_mirror(copies.name)
-                _take_over(copies, config, notify)
+                newest = _take_over(copies, config, notify)
+                if newest and _is_of_training(copies, config) and is_last_checkpoint(newest, config.train.steps):
+                    finished = copies.origin
         except StoreError as error:  # a run that went on would give up these steps
             raise ConfigError(
                 f"The nodes have checkpoints of run {run_of(copies.name)} that cannot be copied to {copies.origin}: "
                 f"{error}"
             ) from None
+    return finished
 
 
 def has_later_step(config: RunConfig, nodes: Iterable[Disk]) -> bool:
@@ -158,14 +168,17 @@ def _is_of_training(copies: LaunchCopies, config: RunConfig) -> bool:
     return newest is None or (bool(saved_settings(newest)) and is_same_training(newest, config))
 
 
-def _take_over(copies: LaunchCopies, config: RunConfig, notify: Callable[[str], None]) -> None:
-    """Raises StoreError."""
+def _take_over(copies: LaunchCopies, config: RunConfig, notify: Callable[[str], None]) -> Manifest | None:
+    """Return the newest checkpoint that has arrived, if any. Raises StoreError."""
     if copies.is_overtaken():
         copies.delete()
-        return
-    was_empty = not checkpoint_ids(copies.store)
-    if brought := copies.bring(config.checkpoint):
-        notify(f"The nodes had step {brought[0].id.commit} of run {brought[0].run}, which is now in {copies.origin}.")
+        return None
+    was_empty = not any(copies.store.exists(id.manifest) for id in checkpoint_ids(copies.store))
+    # The command may be about to resume from a checkpoint that these would displace.
+    newest = next(iter(copies.bring(config.checkpoint, deletes=False)), None)
+    if newest is not None:
+        notify(f"The nodes had step {newest.id.commit} of run {newest.run}, which is now in {copies.origin}.")
         if was_empty and _is_of_training(copies, config):  # the folder may have been lost with the head's disk
             save_tokenizer(copies.store, config)
     copies.delete_if_replaced()
+    return newest

@@ -107,12 +107,15 @@ class LaunchCopies:
         undamaged = (CheckpointState.GOOD, CheckpointState.DIVERGED)
         return next((one.manifest for one in catalog(self.store) if one.state in undamaged), None)
 
-    def bring(self, rules: CheckpointConfig, has_newer: Callable[[], bool] = lambda: False) -> list[Manifest]:
+    def bring(
+        self, rules: CheckpointConfig, has_newer: Callable[[], bool] = lambda: False, *, deletes: bool = True
+    ) -> list[Manifest]:
         """Copy the whole checkpoints that the store lacks and would keep, and return them. Raises StoreError.
 
         Args:
             rules: of the run's retention.
             has_newer: returns whether a newer checkpoint waits. Those that only `keep_last` keeps are then left out.
+            deletes: whether the rules also delete older checkpoints of the store.
         """
         store = self.store
         marks = {path.rpartition("/")[2] for path in self._files if path.startswith(f"{HOLDINGS}/")}
@@ -134,7 +137,8 @@ class LaunchCopies:
             finally:
                 self._call_all(pin, "")
             brought.append(manifest)
-            self._clean_up(rules, manifest)
+            if deletes:
+                self._clean_up(rules, manifest)
         return brought
 
     def _is_whole(self, manifest: Manifest) -> bool:

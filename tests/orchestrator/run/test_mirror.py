@@ -173,6 +173,19 @@ def test_a_start_leaves_the_checkpoints_of_a_living_run_of_another_training_or_f
     assert scene.start(setting) == [] and scene.is_on_nodes
 
 
+def test_a_start_that_fetches_the_finished_model_has_nothing_left_to_train(scene):
+    scene.save(scene.config().train.steps)
+    assert collecting.collect(scene.config(), scene.nodes, scene.said.append) == str(scene.origin)
+    assert not collecting.collect(scene.config(), scene.nodes, scene.said.append), "the next one begins anew"
+
+
+def test_a_start_deletes_no_checkpoint_to_which_its_command_may_go_back(scene):
+    scene.save(10)
+    scene.start()
+    scene.save(20, 30)
+    assert scene.start("checkpoint.keep_last=2") == [30, 20, 10]
+
+
 def test_a_node_that_returns_late_does_not_displace_the_model_of_a_run_that_has_got_further(scene):
     scene.save(30, run="second", created=2)
     scene.start()
