@@ -11,6 +11,7 @@ from pathlib import Path
 from actors.participant.storage.node_folders import run_of
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import StoreError
+from checkpoint.format.manifest import Manifest
 from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import ConfigError, RunConfig
