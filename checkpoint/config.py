@@ -103,6 +103,8 @@ class CheckpointConfig:
     copies: str = ""
     """Name under which the nodes of a Ray cluster keep the checkpoints until they are in `url`, so that no folder has
     to be shared. The launcher sets it."""
+    is_restart: bool = False
+    """Whether the run's driver has started it again on other nodes, so that its report goes on."""
 
     def may_delete(self, manifest: Manifest, run: str) -> bool:
         """Whether the rules of retention of the run with this id apply to a checkpoint in its store."""

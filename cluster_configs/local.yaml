@@ -7,7 +7,7 @@
 # Ray starts a node for each participant that has no room, and ends nodes that are idle. A node is a group of processes
 # on this machine. Its resources are only declared.
 cluster_name: tessera-local
-max_workers: 4
+max_workers: 8
 idle_timeout_minutes: 1
 
 provider:
@@ -25,7 +25,7 @@ available_node_types:
     resources: {CPU: 1, object_store_memory: 100000000}
     node_config: {}
     min_workers: 0
-    max_workers: 4
+    max_workers: 8
 head_node_type: ray.head.default
 
 # Ray reads these, although nodes on this machine need no setup.

@@ -410,6 +410,9 @@ class LayoutConfig:
     lost_lab_wait_s: Annotated[float, Interval(ge=0, le=100_000_000), Unit("s")] = 3600.0
     """With `majority_cuts`, how long the others wait for a lab that has gone before its newest steps were in a
     checkpoint. They then give those steps up."""
+    max_replicas: Annotated[int, Interval(ge=0, le=1_000)] = 0
+    """On a Ray cluster, the run grows to `stages` times this many participants as nodes come, and asks the autoscaler
+    for them. Newcomers go to the slowest stage. 0: it only replaces those that it loses."""
 
     @property
     def has_holders(self) -> bool:

@@ -8,6 +8,8 @@ from sharding.local_config import LocalConfig
 
 MIN_CPUS = 0.001
 """Every shard needs at least this part of a CPU, so that no participant gets a machine which offers none."""
+ACCELERATOR = "accelerator_type:"
+"""Begins the name of the resource that Ray gives a node for its type of GPU."""
 
 
 @dataclass(frozen=True)
@@ -23,17 +25,29 @@ class ShardNeeds:
     """The bytes of main memory for each shard. Only holders reserve any, since no GPU decides where they run."""
     memory_share: float = 1.0
     """The share of the free memory that the shards may count on: of their GPUs, or else of the machine."""
+    resources: tuple[tuple[str, float], ...] = ()
+    """Ray's custom resources for each shard."""
+    labels: tuple[tuple[str, str], ...] = ()
+    """Ray's label selector for their machine."""
 
     def bundles(self) -> list[dict[str, float]]:
         """Return the resources of each shard, as Ray's placement groups take them."""
         shard = {"CPU": self.cpus, "GPU": self.gpus} if self.gpus else {"CPU": self.cpus}
+        shard |= dict(self.resources)
         return [shard | {"memory": self.memory} if self.memory else shard] * self.shards
 
     def __str__(self) -> str:
         cpus = counted(self.shards * self.cpus, "CPU")
         if self.memory:
             cpus += f" with {self.shards * self.memory / 2**30:.1f} GiB of memory"
-        return f"{counted(self.shards * self.gpus, 'GPU')} and {cpus}" if self.gpus else cpus
+        wanted = [counted(self.shards * self.gpus, "GPU"), cpus] if self.gpus else [cpus]
+        for name, amount in self.resources:
+            is_type = name.startswith(ACCELERATOR)
+            wanted.append(
+                f"the GPU type {name.removeprefix(ACCELERATOR)}" if is_type else f"{self.shards * amount:g} {name}"
+            )
+        wanted += [f"the label {key}={selector}" for key, selector in self.labels]
+        return " and ".join(wanted)
 
 
 def gpus_per_shard(local: LocalConfig, common: float) -> float:

@@ -113,6 +113,10 @@ class ParticipantSpec(ParticipantSections):
     """The URL at which it reads the driver's folder, if `checkpoint.url` is its own folder on a Ray node."""
     disk: str = ""
     """Names the disk of that own folder, in hexadecimal digits."""
+    is_supervised: bool = False
+    """Whether a driver replaces it when its node goes. It then needs a lease, and heeds warnings about that node."""
+    node: str = ""
+    """The id of its Ray node."""
 
     profile = Alias[str]("mesh.profile")
     relay_mbps = Alias[float]("mesh.relay_mbps")

@@ -79,6 +79,8 @@ class VoteStatus:
     """Number of the process that has the vote."""
     lost: str
     """Why this voter cannot vote now; empty if it can."""
+    is_guest: bool = False
+    """Whether it has come with a ticket."""
 
 
 @dataclass(frozen=True)
@@ -160,6 +162,12 @@ class PollAnswer:
     damaged_checkpoint: tuple[int, int] | None = None
     """Timeline and commit of the checkpoint that the run could not begin with because it is damaged."""
     decisions: tuple[ProvenDecision, ...] = ()
+    stage: int = -1
+    """The stage that the participant serves or fetches; -1 if it has none yet."""
+    is_member: bool = False
+    """Whether it is in the committed view."""
+    view: int = -1
+    """The number of its committed view; -1 before it has one."""
 
     @property
     def has_news(self) -> bool:
@@ -288,3 +296,5 @@ class MeshStatus:
     """What the leader of a paused club of labs waits for."""
     has_one_owner: bool = False
     """Whether all participants are those of the user who has started the run, and nothing is sealed."""
+    has_removed_voters: bool = False
+    """Whether the committed view has members whose removal the owner has signed. `votes` leaves them out."""

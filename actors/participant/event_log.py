@@ -187,6 +187,9 @@ class EventLog:
             _newest(self.events, lambda entry: entry[0] > event),
             self.damaged_checkpoint,
             decisions,
+            stage=-1 if protocol is None else protocol.context.me.stage,
+            is_member=protocol is not None and protocol.is_admitted,
+            view=-1 if protocol is None else protocol.context.view.number,
         )
 
     # Details of commits. In a large run, a participant without a vote fetches them only if a report needs them

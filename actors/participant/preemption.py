@@ -15,6 +15,8 @@ import urllib.request
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from actors.interface.node_loss import SHORTEST_NOTICE_S
+
 log = logging.getLogger("tessera.preemption")
 POLL_INTERVAL_S = 5.0
 """Time between two questions. With less, the service may refuse them; with more, there is less time to leave."""
@@ -37,6 +39,8 @@ class Cloud:
     """Path and headers of the request for a token, and the header that carries the token."""
     name: str = ""
     """Path of this machine's name, for a cloud whose answers are about several machines."""
+    notice_s: float = SHORTEST_NOTICE_S
+    """How long before the machine's end the notice comes."""
 
 
 def _preempts(answer: str, name: str) -> bool:
@@ -53,6 +57,7 @@ CLOUDS = {
         {},
         lambda answer, name: json.loads(answer).get("action") in ("terminate", "stop", "hibernate"),
         ("/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "300"}, "X-aws-ec2-metadata-token"),
+        notice_s=120.0,
     ),
     "gcp": Cloud(
         "http://metadata.google.internal",

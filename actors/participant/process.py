@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -37,8 +38,10 @@ from actors.participant.checkpoints import keep_claim
 from actors.participant.event_log import EventLog
 from actors.participant.fallback_reporter import FallbackReporter
 from actors.participant.gateway_socket import GatewayAccess, GatewaySocket
+from actors.participant.node_warning import leave_in_time
+from actors.participant.node_watch import watch_node
 from actors.participant.notice_answer import notice_answer
-from actors.participant.preemption import PreemptionNotice
+from actors.participant.preemption import CLOUDS, POLL_INTERVAL_S, PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.processor_watch import ProcessorWatch, read_times
 from actors.participant.runtime import Endpoint, ParticipantRuntime
@@ -133,6 +136,7 @@ class ParticipantProcess:
         self._gateways: GatewaySocket | None = None
         self._polled_at = time.monotonic()
         self._tasks: list[asyncio.Task[None]] = []
+        self._is_warned = False
         self._report_problem = ""
         """Why the report could not be written last time; empty if it was."""
 
@@ -301,6 +305,8 @@ class ParticipantProcess:
         )
         if not self._waits_for_ticket:  # otherwise it listens at single addresses, and could not follow to another one
             _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)
+        if spec.is_supervised:
+            watch_node(asyncio.get_running_loop(), runtime.renew_lease, partial(self.warn, "Ray drains its node"))
         runtime.start(tuple(bootstrap))
         self._tasks.append(asyncio.create_task(self._watch(runtime)))
         self._tasks.append(asyncio.create_task(self._watch_processors(runtime)))
@@ -358,7 +364,8 @@ class ParticipantProcess:
 
     async def _leave_on_notice(self) -> None:
         await PreemptionNotice(self._spec.preemption_notice, self._spec.preemption_url).wait()
-        self.leave(f"{self._spec.preemption_notice} takes this spot instance back")
+        cloud = self._spec.preemption_notice
+        self.warn(f"{cloud} takes this spot instance back", CLOUDS[cloud].notice_s - POLL_INTERVAL_S)
 
     def _sent_bytes(self) -> int:
         sent = _opened(self._endpoint).transport.sent
@@ -479,6 +486,14 @@ class ParticipantProcess:
             self._runtime.leave(reason)
         else:
             self._end_process()
+
+    def warn(self, reason: str, notice_s: float) -> None:
+        """Leave, because this node will go within `notice_s`. Only the first warning counts."""
+        if self._runtime is None or not self._spec.is_supervised:
+            self.leave(reason)
+        elif not self._is_warned:
+            self._is_warned = True
+            self._tasks.append(asyncio.create_task(leave_in_time(self._runtime, notice_s, reason)))
 
     def interrupt(self, reason: str) -> None:
         """See `ParticipantRuntime.interrupt`."""

@@ -14,6 +14,8 @@ MAX_ALONE_S = 60.0
 less time it gives up while the others restart; with more, processes of ended runs stay longer."""
 MAX_ALONE_AT_HOME_S = 86_400.0
 """The same for a participant with a ticket. Its own line may be down, and its user can end it."""
+MAX_WITHOUT_LEASE_S = 600.0
+"""A process whose lease has ended keeps its events for this long. Ray ends a node without a head much earlier."""
 
 
 class ProcessLifetime:
@@ -25,11 +27,14 @@ class ProcessLifetime:
 
     def __init__(self, now: float) -> None:
         self._alone_since = now
+        self._began_at = now
 
     def is_over(self, runtime: ParticipantRuntime, now: float) -> bool:
         """Return whether the run has ended here, or there is no run to join."""
         if runtime.spec.mesh.hosted or not (runtime.alone and runtime.joining):
             self._alone_since = now
+        if now - max(runtime.lease_until, self._began_at) > MAX_WITHOUT_LEASE_S:
+            return True
         ended_at = runtime.log.ended_at
         patience_s = MAX_ALONE_AT_HOME_S if runtime.spec.trusted_decision else MAX_ALONE_S
         if runtime.spec.site.is_awaited:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import zlib
 from collections.abc import Callable, Coroutine, Iterable
@@ -188,6 +189,8 @@ class ParticipantRuntime:
         """Copies checkpoints once the run has begun, if its members keep them."""
         self._waiting: list[events.Event] = []
         """Events for the protocol until the run has begun."""
+        self.lease_until = -math.inf if spec.is_supervised else math.inf
+        """The monotonic time until which the step protocol may act; see `LEASE_S`."""
         self._memory = capacity
         self._profiler = StepProfiler(spec, self.transport, clock.monotonic)
         self.shards = ShardSupervisor(
@@ -402,6 +405,7 @@ class ParticipantRuntime:
         steps = self._steps = StepDriver(
             protocol, executor, self._storage, self._clock, self._faults, self._broken, self._steps_settled
         )
+        steps.lease_until = self.lease_until
         self._peers.begin()
         waiting = self._waiting
         self._waiting = []
@@ -429,6 +433,12 @@ class ParticipantRuntime:
             self._steps.handle(event)
         else:
             self._waiting.append(event)
+
+    def renew_lease(self, until: float) -> None:
+        """Let the step protocol act until this monotonic time. Its next tick handles the events that have waited."""
+        self.lease_until = until
+        if self._steps is not None:
+            self._steps.lease_until = until
 
     def _is_member(self, peer_id: str) -> bool:
         return self.protocol is not None and self.protocol.context.view.member(peer_id) is not None

@@ -146,6 +146,7 @@ def describe_run(
         awaited=_awaited(protocol) if protocol else None,
         has_one_owner=has_one_owner(spec.site, spec.layout, spec.checkpoint)
         and not any(record.ticket for record in core.records.values()),
+        has_removed_voters=protocol is not None and bool(protocol.context.view.removed),
     )
 
 
@@ -244,7 +245,10 @@ def vote_statuses(protocol: StepProtocol, *, voting: bool) -> tuple[VoteStatus, 
     view = protocol.context.view
     members = [one for one in view.members if one.peer_id not in view.removed and view.has_vote(one.peer_id) == voting]
     lost = context.lost_votes() if voting else context.lost_members() if members else {}
-    return tuple(VoteStatus(m.name, m.peer_id, m.generation, lost.get(m.peer_id, "")) for m in members)
+    guests = set(context.decision.tickets.values())
+    return tuple(
+        VoteStatus(m.name, m.peer_id, m.generation, lost.get(m.peer_id, ""), m.peer_id in guests) for m in members
+    )
 
 
 def _names(core: Membership, peers: set[str]) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -33,6 +34,8 @@ class StepDriver:
 
     If the protocol or an effect raises, `broken` is told and the error is raised again. After an error inside the
     protocol, no further event reaches it.
+
+    After `lease_until`, events wait until the lease is renewed. To the others, the participant is then frozen.
 
     Args:
         protocol: this participant's step protocol.
@@ -67,6 +70,8 @@ class StepDriver:
         self._settled = settled
         self._broken = False
         """The protocol's state may be half changed, so it gets no further events."""
+        self.lease_until = math.inf
+        """The monotonic time until which this participant may act; see `LEASE_S`."""
 
     def handle(self, event: events.Event) -> None:
         """Give an event to the protocol, and carry out its effects. Events that they cause come after all of them."""
@@ -75,7 +80,7 @@ class StepDriver:
             return
         self._busy = True
         try:
-            while self._events:
+            while self._events and self._has_lease:
                 event = self._events.popleft()
                 self._handle(event)
         except Exception as error:
@@ -84,6 +89,10 @@ class StepDriver:
         finally:
             self._busy = False
         self._settled()
+
+    @property
+    def _has_lease(self) -> bool:
+        return self._clock.monotonic() < self.lease_until
 
     def _handle(self, event: events.Event) -> None:
         protocol = self.protocol
@@ -112,5 +121,7 @@ class StepDriver:
             now = self._clock.monotonic()
             pause = MAX_TICK_S if deadline is None else min(MAX_TICK_S, max(MIN_TICK_S, deadline - now))
             await asyncio.sleep(pause)
+            while not self._has_lease:  # noqa: ASYNC110
+                await asyncio.sleep(MAX_TICK_S)
             late = self._clock.monotonic() - now - pause
             self.handle(events.Tick(late if late > STALLED_S else 0.0))

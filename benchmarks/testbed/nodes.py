@@ -22,6 +22,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -151,11 +152,20 @@ class RayNodes:
 
     head: Node
 
-    def __init__(self, folder: Path, temp: Path, dashboard: bool, private: list[Path], variables: Mapping[str, str]):
+    def __init__(
+        self,
+        folder: Path,
+        temp: Path,
+        dashboard: bool,
+        private: list[Path],
+        variables: Mapping[str, str],
+        autoscaling: Mapping[str, Any] | None = None,
+    ):
         self._folder = folder
         self._temp = temp
         self._dashboard = dashboard
         self._private = private
+        self._autoscaling = autoscaling
         self._port, self._dashboard_port, self._client_port = free_ports(3)
         self._started: list[Node] = []
         self._lock = threading.Lock()
@@ -228,6 +238,13 @@ class RayNodes:
         options = ["--head", f"--port={self._port}", "--num-cpus=0", "--num-gpus=0", f"--temp-dir={self._temp / 'ray'}"]
         options += [f"--include-dashboard={str(self._dashboard).lower()}", f"--dashboard-port={self._dashboard_port}"]
         options += [f"--ray-client-server-port={self._client_port}"]
+        if self._autoscaling is not None:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            provider = {**self._autoscaling["provider"], "gcs_address": self.address}
+            (path := self._folder / "autoscaling.yaml").write_text(
+                json.dumps({**self._autoscaling, "provider": provider})
+            )
+            options.append(f"--autoscaling-config={path}")
         with self._lock:
             self.head = self._start(self._folder / "head", options, [])
         self.head.wait_until_started()
@@ -272,6 +289,7 @@ def ray_nodes(
     dashboard: bool = False,
     private: Sequence[str | Path] = (),
     variables: Mapping[str, str] | None = None,
+    autoscaling: Mapping[str, Any] | None = None,
 ) -> Iterator[RayNodes]:
     """Start a head. All nodes end with the block, and also if this process is killed.
 
@@ -281,6 +299,7 @@ def ray_nodes(
         private: folders of which each worker node has its own, empty at first. The head sees the real ones. This needs
             root, or else user namespaces and no fork server.
         variables: further environment variables of all nodes, such as Ray's settings.
+        autoscaling: a cluster file with Ray's fake provider. It needs `dashboard`, and RAY_FAKE_CLUSTER in `variables`.
     """
     folder = Path(folder).resolve()
     paths = [Path(path).resolve() for path in private]
@@ -288,7 +307,7 @@ def ray_nodes(
         raise ValueError(f"The nodes' disks are in {folder}, so {hiding[0]} cannot be private.")
     use_token()
     temp = Path(make_private_folder())  # the paths of Ray's sockets must be short
-    cluster = RayNodes(folder, temp, dashboard, paths, variables or {})
+    cluster = RayNodes(folder, temp, dashboard, paths, variables or {}, autoscaling)
     try:
         cluster.start_head()
         yield cluster

@@ -1,4 +1,4 @@
-# A Ray cluster for Tessera on Kubernetes: a head, and a worker with one GPU for each participant.
+# A Ray cluster for Tessera on Kubernetes: a head, and as many workers with one GPU as its runs ask for.
 #
 #   kubectl apply -f cluster_configs/kuberay/state.yaml -f cluster_configs/kuberay/cluster.yaml
 #
@@ -9,6 +9,7 @@ metadata:
   name: tessera
 spec:
   rayVersion: 2.61.0
+  enableInTreeAutoscaling: true
   authOptions:
     mode: token # the operator makes the token and keeps it in the Secret `tessera`
   headGroupSpec:
@@ -34,7 +35,7 @@ spec:
             env:
               - {name: XDG_STATE_HOME, value: /home/ray/state}
               - &key-file {name: AWS_SHARED_CREDENTIALS_FILE, value: /etc/tessera-bucket-key/credentials}
-            volumeMounts: # keys and reports outlive the pod
+            volumeMounts: # keys, reports and models outlive the pod
               - {name: state, mountPath: /home/ray/state, subPath: state}
               - {name: state, mountPath: /home/ray/tessera, subPath: reports}
               # Without subPath, so that a renewed key reaches the running pods.
@@ -60,39 +61,35 @@ spec:
           - &key-volume {name: bucket-key, secret: {secretName: tessera-bucket-key, optional: true}}
   workerGroupSpecs:
     - groupName: gpu
-      # One for each participant: layout.stages x layout.replicas. Workers that are added later do not join a run.
-      replicas: 4
-      minReplicas: 4
-      maxReplicas: 4
+      # A run asks for one for each participant, up to layout.stages x layout.max_replicas.
+      replicas: 0
+      minReplicas: 0
+      maxReplicas: 8
       rayStartParams: {}
       template:
         spec:
           securityContext: *not-root
-          # Time for a participant to leave when its node is drained. It leaves between two steps, and its process ends
-          # 12 s later, so set this to more than two steps.
-          terminationGracePeriodSeconds: 300
-          tolerations:
+          terminationGracePeriodSeconds: 40
+          tolerations: # workers may run on spot nodes; the head must not
             - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+            - {key: cloud.google.com/gke-spot, operator: Exists, effect: NoSchedule}
+            - {key: kubernetes.azure.com/scalesetpriority, operator: Exists, effect: NoSchedule}
           volumes:
             - *key-volume
             - {name: snapshots, emptyDir: {sizeLimit: 60Gi}} # it outlives a restart of the container
           containers:
             - name: ray-worker
               image: tessera:ray2.61.0-gpu
-              env: [*key-file, {name: XDG_STATE_HOME, value: /home/ray/state}]
+              env:
+                - *key-file
+                - {name: XDG_STATE_HOME, value: /home/ray/state}
+                # The notice that a participant gets at SIGTERM. If your nodes give more, raise it and the grace period.
+                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "30"}
               envFrom: *bucket
               volumeMounts: [*key-mount, {name: snapshots, mountPath: /home/ray/state}]
               securityContext: *no-privileges
               ports:
                 - {name: metrics, containerPort: 8080}
-              lifecycle:
-                preStop:
-                  exec:
-                    # SIGTERM lets a participant leave. Ray would end its process at once, so this comes before.
-                    command:
-                      - bash
-                      - -c
-                      - pkill -TERM -f '^ray::MeshActor'; while pgrep -f '^ray::MeshActor' >/dev/null; do sleep 1; done
               resources:
                 requests: {cpu: "4", memory: 24Gi, ephemeral-storage: 60Gi}
                 limits: {memory: 24Gi, nvidia.com/gpu: "1"}

@@ -1,4 +1,4 @@
-# A training run on the cluster of cluster.yaml. Then its log, and its report, which is on the head:
+# A training run on the cluster of cluster.yaml. Then its log, and its report and its model, which are on the head's volume:
 #
 #   kubectl apply -f cluster_configs/kuberay/job.yaml
 #   kubectl logs --follow job/tessera-run
@@ -11,7 +11,7 @@ metadata:
 spec:
   clusterSelector:
     ray.io/cluster: tessera
-  # Settings follow the config. Without one such as checkpoint.url=s3://bucket/folder, no checkpoints are written.
-  # With ray.gpus_per_shard=1, participants wait for workers that are still starting, and do not share a GPU.
+  # Settings follow the config. With local.device=cuda, the run waits for the GPUs that the autoscaler starts.
+  # If the head is lost, delete this job and apply it again. It continues from the newest checkpoint.
   entrypoint: >-
-    tessera train --config /home/ray/project/cluster_configs/runs/cluster.yaml ray.gpus_per_shard=1
+    tessera train --config /home/ray/project/cluster_configs/runs/cluster.yaml local.device=cuda

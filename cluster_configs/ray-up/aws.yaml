@@ -5,10 +5,10 @@
 #   ray down cluster_configs/ray-up/aws.yaml
 #
 # Give runs these settings:
-#   mesh.preemption_notice=aws                          participants leave when AWS takes an instance back
-#   ray.gpus_per_shard=1 ray.placement_timeout_s=900    they wait for workers that are still starting
+#   mesh.preemption_notice=aws    participants hand over their work when AWS takes an instance back
+#   local.device=cuda             they wait for the GPUs that the autoscaler starts
 cluster_name: tessera
-max_workers: 4
+max_workers: 8
 
 provider:
   type: aws
@@ -33,9 +33,9 @@ available_node_types:
           Ebs: {VolumeSize: 200, VolumeType: gp3}
   gpu:
     resources: {CPU: 4, GPU: 1}
-    # One for each participant: layout.stages x layout.replicas. Workers that are added later do not join a run.
-    min_workers: 4
-    max_workers: 4
+    # A run asks for one for each participant, up to layout.stages x layout.max_replicas.
+    min_workers: 0
+    max_workers: 8
     node_config:
       InstanceType: g6.xlarge
       BlockDeviceMappings: *disk
@@ -43,8 +43,10 @@ available_node_types:
 
 head_node_type: head
 
-# Jobs bring Tessera with them (`ray job submit --working-dir .`), so nodes need only what it depends on.
+# Each node installs Tessera from your clone, so a job needs to bring only your own project.
 file_mounts:
-  /home/ray/pyproject.toml: pyproject.toml
+  /home/ray/project: .
+rsync_exclude: ["**/.git", "**/.git/**"]
+rsync_filter: [.gitignore]
 setup_commands:
-  - pip install uv && uv pip install --system --requirements /home/ray/pyproject.toml --extra s3
+  - pip install uv && uv pip install --system '/home/ray/project[s3]'

@@ -22,11 +22,13 @@ docker:
   # When memory runs out, Ray would kill a participant's control process first. The kernel kills a shard, which is rebuilt.
   run_options: [--env=RAY_memory_monitor_refresh_ms=0, --env=RAY_worker_oom_score_adjustment=0]
 
-# Jobs bring Tessera with them (`ray job submit --working-dir .`), so nodes need only what it depends on.
+# Each node installs Tessera from your clone, so a job needs to bring only your own project.
 file_mounts:
-  /home/ray/pyproject.toml: pyproject.toml
+  /home/ray/project: .
+rsync_exclude: ["**/.git", "**/.git/**"]
+rsync_filter: [.gitignore]
 setup_commands:
-  - pip install uv && uv pip install --system --requirements /home/ray/pyproject.toml
+  - pip install uv && uv pip install --system /home/ray/project
 
 head_start_ray_commands:
   - ray stop

@@ -1,12 +1,13 @@
 # A run on a Ray cluster. Start it with `tessera train`, or with `ray job submit`.
 #
-# Four participants train, two for each half of the model. They use GPUs if the cluster has enough. The model and the
-# batch are so small that CPUs can train them, too.
+# It begins with four participants, two for each half of the model, and grows to eight as nodes come. They use GPUs if
+# the cluster has some. The model and the batch are so small that CPUs can train them, too.
 model:
   preset: small-6m
 layout:
   stages: 2
   replicas: 2
+  max_replicas: 4
   max_model_share: 0.6
 local:
   dtype: auto

@@ -23,6 +23,7 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.custom_codec import check_codec
 from orchestrator.config.local_checks import check_local, variants
+from orchestrator.config.node_checks import check_nodes
 from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.public import PublicConfig
@@ -54,6 +55,7 @@ def check(config: RunConfig) -> None:
     if config.data.chat_template and config.data.tokenizer in ("bytes", "bpe") and config.data.source != NO_CORPUS:
         raise ConfigError("data.chat_template needs the tokenizer of a model. Set model.pretrained or data.tokenizer.")
     _check_addresses(config)
+    check_nodes(config)
     if config.limits.hours:
         try:
             hours_of(config.limits.hours)
@@ -283,7 +285,7 @@ def _check_run_size(config: RunConfig) -> None:
     layout = config.layout
     train = config.train
     validations = run_shape(config).validation_microbatches
-    members = layout.founders + layout.stages * layout.spares
+    members = max(layout.founders, layout.stages * layout.max_replicas) + layout.stages * layout.spares
 
     def fits(microbatches: int, validations: int = validations, interval: int = 1) -> bool:
         return RunShape(layout.stages, microbatches, validations, config.consensus.liars, interval).can_begin(members)

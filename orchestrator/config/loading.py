@@ -331,6 +331,7 @@ SHARED_CHECKPOINT_SETTINGS = (
     "admitted",
     "club",
     "earlier_owners",
+    "is_restart",
 )
 MEASURED_SETTINGS = ("model.block_flops", "model.block_activations", "model.layer_costs")
 """They depend on the version of torch, so each site has its own and nobody signs them."""

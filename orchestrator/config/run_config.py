@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Annotated, cast
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, cast
 
 from annotated_types import Interval, Unit
 
 from actors.interface.config import MeshConfig
+from actors.interface.shard_needs import ACCELERATOR, ShardNeeds
 from actors.interface.site import Site, awaited_founders
 from actors.interface.spec import first_steering
 from actors.limits.config import LimitsConfig
@@ -55,8 +56,22 @@ class RayConfig:
     """CPUs that Ray reserves for each shard; a holder may get more. If 0: `local.threads`, or 1 beside a GPU, but less
     where CPUs are scarce."""
     placement_timeout_s: Annotated[float, Interval(ge=0, le=86400), Unit("seconds")] = 120.0
-    """How long participants wait for room in a Ray cluster that the run has not started. One that starts machines on
-    demand needs minutes."""
+    """How long participants wait for room in a Ray cluster that the run has not started. With `layout.max_replicas`,
+    the default is a day."""
+    resources: dict[str, Any] = field(default_factory=dict, hash=False)
+    """Custom resources of Ray that each shard reserves, such as `{fast_disk: 1}`."""
+    label_selector: dict[str, Any] = field(default_factory=dict, hash=False)
+    """Use only nodes with these labels, in Ray's syntax: `{zone: "in(a,b)", market: "!spot"}`."""
+    accelerator_type: str = ""
+    """Use only nodes with this type of GPU, by Ray's name for it: `A100`, `H100`, `L4`."""
+
+    def with_choice_of_nodes(self, needs: ShardNeeds) -> ShardNeeds:
+        """Return a participant's needs with the resources, labels and type of GPU that its node must have."""
+        resources = {name: float(amount) for name, amount in self.resources.items()}
+        if self.accelerator_type:
+            resources[ACCELERATOR + self.accelerator_type] = 0.001  # as Ray's own option does
+        labels = tuple((key, str(selector)) for key, selector in self.label_selector.items())
+        return replace(needs, resources=tuple(resources.items()), labels=labels)
 
 
 @dataclass(frozen=True)
@@ -99,6 +114,11 @@ class RunConfig:
     def site(self) -> Site:
         """What the machine with these settings is to its run."""
         return Site.of(self.mesh, trains=not self.serve.only, awaited=awaited_founders(self.layout, self.train))
+
+    @property
+    def grows(self) -> bool:
+        """Whether the run takes in further nodes of its Ray cluster. A Slurm job never gets any."""
+        return self.layout.max_replicas >= self.layout.replicas and self.ray.address != SLURM
 
     @property
     def codec_steps(self) -> CodecSteps:

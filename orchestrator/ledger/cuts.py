@@ -2,6 +2,8 @@
 
 The report's `decisions.jsonl` has the newest run, and `cuts/t<first timeline>/decisions.jsonl` each earlier one. The
 settings that a run's members have signed name the checkpoint that it continues, which links it to the run before.
+
+A driver that restarts its run on other nodes leaves such a chain, too.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ def first_era(settings: Mapping[str, Any]) -> int:
     So its steps replace those that an earlier cut has given up, as after a rollback. It is 0 for all other runs.
     """
     checkpoint = settings.get("checkpoint", {})
+    if checkpoint.get("is_restart"):
+        return int(checkpoint["first_timeline"])
     is_continued = checkpoint.get("keepers") and checkpoint.get("resume_manifest") and not _only_serves(settings)
     return int(checkpoint["first_timeline"]) if is_continued and settings["layout"].get("majority_cuts") else 0
 

@@ -1,6 +1,7 @@
 """The process that a user starts: launches the participants, monitors them, and writes the report.
 
-The participants train by themselves. The driver only observes, and ends what it started, however it ends itself.
+The participants train by themselves. The driver observes them and replaces lost ones. It ends what it started, however
+it ends itself.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ from actors.run_events.driver import CheckpointSkipped, LaunchRepeated, StartedB
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
 from checkpoint.compat.moved import moved_name
+from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
+from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.output.standard_streams import others_write_to, write_in_background
@@ -50,8 +53,11 @@ from orchestrator.run.cluster.connection import (
     disconnect,
     is_cluster_gone,
 )
+from orchestrator.run.cluster.machines import NoRoomError
 from orchestrator.run.cluster.shard_resources import share_cluster
-from orchestrator.run.ending.errors import AlreadyFinishedError, RunFailedError, StopRequestedError
+from orchestrator.run.elastic.restart import Restarts, resolved_again
+from orchestrator.run.elastic.supervisor import Supervisor, is_supervised
+from orchestrator.run.ending.errors import AlreadyFinishedError, RestartNeededError, RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import (
     INTERRUPTED,
     ignored_interrupts,
@@ -68,7 +74,7 @@ from orchestrator.run.local.local_cluster import LocalCluster, wait_while_kept
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
-from orchestrator.run.mirror.collecting import collect_before_start
+from orchestrator.run.mirror.collecting import collect_before_start, collect_checkpoints
 from orchestrator.run.monitoring.driver_faults import DriverFaults
 from orchestrator.run.monitoring.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
 from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
@@ -77,6 +83,7 @@ from orchestrator.run.participants.launcher import (
     LaunchedParticipant,
     RunIdTakenError,
     check_unused,
+    end_participants,
     fault_folder,
     launch,
     own_devices,
@@ -252,6 +259,8 @@ class Driver:
         self._features: list[Feature] = []
         self._cluster: LocalCluster | None = None
         """The Ray cluster, if this driver has started it."""
+        self._supervisor: Supervisor | None = None
+        self._avoided_nodes: frozenset[str] = frozenset()
         self._note: Path | None = None
         self._has_report = False
         self._has_stopped_run = False
@@ -282,7 +291,7 @@ class Driver:
                     opened.enter_context(feature.opened())
                 self._set_up(start, terminal, resumes)
                 start = self._prepare(start, news, is_local=self._cluster is not None)
-                outcome = self._train(start)
+                outcome = self._train_on_any_nodes(start, opened)
                 failure = self._why_stopped() if outcome == "stopped" else ""
         except KeyboardInterrupt as interrupt:
             outcome = "stopped"
@@ -317,6 +326,8 @@ class Driver:
 
     def _release(self, outcome: str, failure: str) -> None:
         """End the features, the participants and the local cluster, as far as they have begun."""
+        if self._supervisor is not None and not is_cluster_gone():
+            self._supervisor.close()
         for feature in self._features:
             feature.close()
         if self._has_taken_over:
@@ -343,7 +354,7 @@ class Driver:
         has_ray = not is_cluster_gone()
         if has_ray:
             self._end_for_guests(outcome, failure)
-            _end_participants(self._started, quick=outcome == "stopped")
+            end_participants(self._started, quick=outcome == "stopped")
             for feature in self._features:
                 feature.released()
         if self._note is not None:  # the run id was free on this cluster, so its files are those of this run
@@ -427,12 +438,36 @@ class Driver:
             show_model_in_use(config, console)
         return EXIT_CODES["failed" if finished and not (is_complete and is_kept) else outcome]
 
-    def _train(self, start: RunConfig) -> str:
+    def _train_on_any_nodes(self, start: RunConfig, claims: contextlib.ExitStack) -> str:
+        """Do what `_train` does, and start the run again whenever its supervisor finds that it cannot go on."""
+        asked = self._config.checkpoint
+        if not is_supervised(start, has_own_cluster=self._cluster is not None):
+            return self._train(start, asked)
+        self._supervisor = supervisor = Supervisor(start, self.telemetry, self._started)
+        restarts = Restarts(start, asked, self.telemetry, claims)
+        while True:
+            try:
+                return self._train(start, restarts.asked)
+            except RestartNeededError as error:
+                why = str(error)
+            except NoRoomError:
+                if not start.checkpoint.is_restart:
+                    raise
+                why = ""
+            collect_checkpoints(start, self._say, functools.partial(end_participants, self._started))
+            self._started.clear()
+            try:
+                start = restarts.next(start, why) if why else start
+            except AlreadyFinishedError:  # the last checkpoint was complete
+                return "finished"
+            start, self._avoided_nodes = supervisor.wait_for_room(start)
+            self.telemetry.restarted(as_dict(start))
+
+    def _train(self, start: RunConfig, asked: CheckpointConfig) -> str:
         """Launch and monitor the participants; return `finished` or `stopped`. Raises RunFailedError.
 
         If the checkpoint to resume from turns out to be damaged, start again from the one before it.
         """
-        asked = self._config.checkpoint
         is_chosen = asked.resumed is not None  # a user who names a checkpoint gets it, whatever its loss
         skip: frozenset[CheckpointId] = frozenset()
         unusable: RunFailedError | None = None
@@ -451,10 +486,10 @@ class Driver:
                 self.telemetry.report(CheckpointSkipped(damaged.folder, f"{error}. Trying the checkpoint before it."))
                 skip = skip | {damaged}
                 unusable = error
-            _end_participants(self._started, quick=False)
+            end_participants(self._started)
             self._started.clear()
             try:
-                start = resolve_checkpoint(dataclasses.replace(start, checkpoint=asked), self.telemetry.report, skip)
+                start = resolved_again(start, asked, self.telemetry.report, skip)
             except ConfigError as error:
                 raise unusable or error from None  # there is no checkpoint before it
 
@@ -468,7 +503,12 @@ class Driver:
             self.telemetry.begin(genesis)
         for feature in self._features:
             feature.begin(config, genesis)
-        churn = ScheduledChurn(config, report, self._started, churn_schedule(config))
+        if self._supervisor is not None:
+            self._supervisor.begin(
+                config, report, has_attached=self._living is not None and config is self._living.config
+            )
+        # A supervisor starts the spares itself.
+        churn = ScheduledChurn(config, report, self._started, [] if self._supervisor else churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))
         faults = DriverFaults(fault_schedule(config), initial_participants(config), log)
         monitor = self._monitor(config, faults, churn, check_commit)
@@ -525,6 +565,7 @@ class Driver:
             after=self.telemetry.newest if site.returns or has_attached else None,
             is_patient=self._kind.is_patient,
             rests=self._kind.rests and not has_attached,  # living actors may be of a release that cannot wait
+            supervise=None if self._supervisor is None else self._supervisor.poll,
         )
 
     def _end_early(self, config: RunConfig, monitor: RunMonitor, interrupt: KeyboardInterrupt) -> OnSignal:
@@ -564,15 +605,25 @@ class Driver:
         while True:
             launches += 1
             try:
-                return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
+                return launch(
+                    config,
+                    report,
+                    self.telemetry.phase,
+                    self._started,
+                    self.telemetry.report,
+                    is_supervised=self._supervisor is not None,
+                    avoid=self._avoided_nodes,
+                )
             except DiedAtStartError as error:
                 why = str(error).rstrip(".")
+            if config.checkpoint.is_restart:  # the room that it was planned for may be gone
+                raise RestartNeededError(why)
             if launches == MAX_LAUNCHES:
                 raise CannotStartError(
                     f"{why}. Each of {launches} starts has lost a process. Check that its machine has enough memory."
                 )
             self.telemetry.report(LaunchRepeated(why))
-            _end_participants(self._started, quick=False)
+            end_participants(self._started)
             self._started.clear()
 
     def _end_for_guests(self, outcome: str, failure: str) -> None:
@@ -661,18 +712,6 @@ def _delete_files(config: RunConfig, note: Path) -> None:
         note.unlink(missing_ok=True)  # `tessera status` deletes it if the Ray cluster has ended
         if config.site.starts_all:
             delete_owner(config.run_id)
-
-
-def _end_participants(started: list[LaunchedParticipant], *, quick: bool) -> None:
-    """Kill the participants. Before, they delete their files and, unless `quick`, release their resources."""
-    if not ray.is_initialized():
-        return
-    actors = [participant.actor for participant in started]
-    calls = [actor.remove_files.remote() if quick else actor.end.remote() for actor in actors]
-    if calls:  # a job that does not end within 3 s is killed by Ray
-        ray.wait(calls, num_returns=len(calls), timeout=1.0 if quick else 5.0)
-    for participant in started:
-        participant.kill()
 
 
 __getattr__ = functools.partial(moved_name, __name__)

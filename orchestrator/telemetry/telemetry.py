@@ -177,6 +177,11 @@ class Telemetry:
         self._each(lambda sink: sink.begin(genesis) if isinstance(sink, Recorder) else None)
         self.show_past()
 
+    def restarted(self, resolved_config: Mapping[str, Any]) -> None:
+        """The driver starts the run again with this config. Its steps replace those that were given up."""
+        self._report.restarted(resolved_config)
+        self._each(lambda sink: sink.restarted() if isinstance(sink, Recorder) else None)
+
     def recovered(self, slots: Sequence[int]) -> None:
         """Take the steps of missed decisions that were added to the ledger. They are not shown as new."""
         self._each(lambda sink: sink.recovered(slots) if isinstance(sink, Recorder) else None)

@@ -46,7 +46,8 @@ class _Part:
         commit = first_commit(later)
         decision = self.run.commits.get(commit - 1)
         rollbacks = () if decision is None else decision.rollbacks
-        return timeline_of(rollbacks, commit, first_timeline(self.genesis)) == resumed_timeline(later)
+        is_same_start = commit == first_commit(self.genesis)  # this run has added no step
+        return is_same_start or timeline_of(rollbacks, commit, first_timeline(self.genesis)) == resumed_timeline(later)
 
 
 class ProvenTraining:

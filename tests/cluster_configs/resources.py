@@ -40,6 +40,7 @@ class RayClusterSpec(Fields):
     auth_options: AuthOptions
     head_group_spec: HeadGroup
     worker_group_specs: list[WorkerGroup]
+    enable_in_tree_autoscaling: bool
 
 
 class RayCluster(Fields):

@@ -14,6 +14,7 @@ import yaml
 from lightkube.models.batch_v1 import Job
 from lightkube.models.core_v1 import Container, PersistentVolumeClaim, Service
 
+from actors.interface.node_loss import SHORTEST_NOTICE_S
 from actors.participant.mesh_actor import MeshActor
 from orchestrator.cli.arguments import argument_parser
 from orchestrator.config.loading import load
@@ -60,8 +61,15 @@ def test_the_job_starts_a_run_with_a_config_that_is_in_the_image() -> None:
     (folder,) = (line.split()[1] for line in DOCKERFILE.splitlines() if line.startswith("WORKDIR"))
     config = PROJECT / Path(parsed.config).relative_to(folder)
     assert config.parent == CONFIGS / "runs"
-    layout = load(str(config), parsed.set).layout
-    assert WORKERS.replicas == layout.stages * layout.replicas, "one worker for each participant"
+    run = load(str(config), parsed.set)
+    assert CLUSTER.spec.enable_in_tree_autoscaling and run.local.device == "cuda"
+    assert WORKERS.max_replicas == run.layout.stages * run.layout.max_replicas, "one worker for each participant"
+
+
+def test_a_pod_outlasts_the_notice_that_its_participant_gets():
+    pod = WORKERS.template.spec
+    (notice,) = (one.value for one in pod.containers[0].env if one.name == "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S")
+    assert SHORTEST_NOTICE_S <= float(notice) < pod.terminationGracePeriodSeconds
 
 
 def standard(name: str, kind: type):
@@ -106,9 +114,18 @@ def test_an_open_run_is_submitted_again_with_the_same_id_and_its_door_is_public(
     assert config.public.listen.endswith(f":{target}") and config.public.doors[0].endswith(f":{port.port}")
 
 
-def test_a_pod_ends_after_its_participants_have_left(tmp_path: Path) -> None:
+def open_workers():
+    cluster = yaml.safe_load((CONFIGS / "kuberay/cluster.yaml").read_text())
+    for change in yaml.safe_load((CONFIGS / "kuberay/open_workers.yaml").read_text()):
+        *parents, name = change["path"].split("/")[1:]
+        reduce(lambda node, key: node[int(key) if key.isdigit() else key], parents, cluster)[name] = change["value"]
+    (workers,) = resources.parse(cluster, resources.RayCluster).spec.worker_group_specs
+    return workers
+
+
+def test_a_pod_of_an_open_run_ends_after_its_participants_have_left(tmp_path: Path) -> None:
     """The command runs among processes of its own. One has the title that Ray gives to a participant's process."""
-    (worker,) = [container for container in containers() if container.lifecycle]
+    (worker,) = open_workers().template.spec.containers
     command = shlex.join(worker.lifecycle.preStop.exec.command)
     title = f"ray::{MeshActor.__ray_metadata__.class_name}.poll"
     script = f"""
@@ -124,11 +141,7 @@ def test_a_pod_ends_after_its_participants_have_left(tmp_path: Path) -> None:
 
 
 def test_the_workers_of_an_open_run_find_their_head_and_keep_their_snapshots():
-    cluster = yaml.safe_load((CONFIGS / "kuberay/cluster.yaml").read_text())
-    for change in yaml.safe_load((CONFIGS / "kuberay/open_workers.yaml").read_text()):
-        *parents, name = change["path"].split("/")[1:]
-        reduce(lambda node, key: node[int(key) if key.isdigit() else key], parents, cluster)[name] = change["value"]
-    (workers,) = resources.parse(cluster, resources.RayCluster).spec.worker_group_specs
+    workers = open_workers()
     pod = workers.template.spec
     assert (pod.hostNetwork, pod.dnsPolicy) == (True, "ClusterFirstWithHostNet")
     assert workers.replicas == load(str(CONFIGS / "runs/open_3b.yaml")).layout.stages

@@ -24,7 +24,8 @@ def prepared(name: str) -> dict[str, Any]:
 def test_a_cluster_has_a_worker_for_each_participant_and_none_on_the_head(name: str) -> None:
     config = prepared(name)
     kinds, layout = config["available_node_types"], load(str(CONFIGS / "runs" / "cluster.yaml")).layout
-    assert sum(kind["min_workers"] for kind in kinds.values()) == layout.stages * layout.replicas
+    replicas = layout.replicas if config["provider"]["type"] == "local" else layout.max_replicas
+    assert sum(kind["max_workers"] for kind in kinds.values()) == layout.stages * replicas
     head = kinds[config["head_node_type"]]["resources"]
     assert head == {"CPU": 0} or "--num-cpus=0 --num-gpus=0" in config["head_start_ray_commands"][-1]
 
@@ -34,7 +35,7 @@ def test_nodes_have_the_ray_version_of_the_image_and_what_tessera_needs(name: st
     config = prepared(name)
     assert config["docker"]["image"] == f"rayproject/ray:{RAY_VERSION}-py312-gpu"
     for there, here in config["file_mounts"].items():
-        assert (PROJECT / here).is_file()
+        assert (PROJECT / here / "pyproject.toml").is_file()
         assert there in config["setup_commands"][0]
 
 

@@ -48,11 +48,11 @@ class GatherPhase(Phase):
         return self.name
 
     def _wait(self) -> None:
-        """Removed voters may have made a decision that only members without a vote know, so these get longer then."""
+        """Removed voters may have made a decision that only one of the other members knows, so all get longer then."""
         context = self._context
         view = self._context.view
         seconds = WAIT_HEARTBEATS * context.setup.heartbeat_s
-        if view.committee and view.removed:
+        if view.removed:
             seconds = max(seconds, context.setup.min_timeout_s)
         text = f"step {context.step}: not enough members answered {context.me.name}, who wants to lead"
         context.timeouts.after(context.now, ("gather",), seconds, text)

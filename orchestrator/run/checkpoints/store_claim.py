@@ -92,6 +92,19 @@ def continued_claim(config: RunConfig, goes_on: Callable[[], bool]) -> Iterator[
 
 
 @contextlib.contextmanager
+def claimed_again(config: RunConfig) -> Iterator[None]:
+    """Pass a run's claim on to its next launch. Earlier participants can then complete no checkpoint any more."""
+    if not config.checkpoint.url:
+        yield
+        return
+    store = Store.open(config.checkpoint.url)
+    claim = _claim(config)
+    write_claim(store, claim)
+    with renewed(store, claim.run, claim.first_timeline):
+        yield
+
+
+@contextlib.contextmanager
 def _held(store: Store, claim: RunClaim, config: RunConfig, goes_on: Callable[[], bool]) -> Iterator[None]:
     try:
         with renewed(store, claim.run, claim.first_timeline):

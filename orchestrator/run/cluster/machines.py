@@ -6,11 +6,11 @@ import contextlib
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import ray
-from ray._private.state import available_resources_per_node  # a developer API; Ray has no other source of these figures
+from ray._private.state import available_resources_per_node, state  # developer APIs; Ray has no other source of these
 from ray.util.placement_group import PlacementGroup, placement_group, placement_group_table, remove_placement_group
 
 from actors.interface.shard_needs import ShardNeeds, counted
@@ -18,6 +18,10 @@ from orchestrator.config.run_config import ConfigError
 
 MAX_LISTED = 8
 """Machines that a message describes."""
+NODE_ID = "ray.io/node-id"
+"""The label that Ray gives each node for its id."""
+CHOSEN_NODE_S = 5.0
+"""The time that Ray has to reserve room on the nodes that were chosen. Another job may have taken it meanwhile."""
 
 
 @dataclass(frozen=True)
@@ -32,24 +36,59 @@ class Machine:
     node_id: str = field(default="", compare=False)
     free_memory: float = field(default=math.inf, compare=False)
     """The bytes that nobody has reserved."""
+    free_resources: Mapping[str, float] = field(default_factory=dict, compare=False)
+    """What is free of Ray's custom resources."""
+    labels: Mapping[str, str] = field(default_factory=dict, compare=False)
+    is_draining: bool = False
+
+    def has_kind_of(self, needs: ShardNeeds) -> bool:
+        """Whether it has the labels and the custom resources that a participant asks for."""
+        has_labels = all(_matches(self.labels.get(key), selector) for key, selector in needs.labels)
+        return has_labels and all(name in self.free_resources for name, _ in needs.resources)
 
     def room_for(self, needs: ShardNeeds) -> int:
         """Return how many participants with these needs fit into what is free."""
+        if self.is_draining or not self.has_kind_of(needs):
+            return 0
         fits = self.free_cpus / (needs.shards * needs.cpus)
+        for name, amount in needs.resources:
+            fits = min(fits, self.free_resources.get(name, 0.0) / (needs.shards * amount))
         if needs.gpus:
             fits = min(fits, self.free_gpus / (needs.shards * needs.gpus))
         if needs.memory:
             fits = min(fits, self.free_memory / (needs.shards * needs.memory))
         return int(fits + 1e-6)  # quotients of decimal fractions are not exact
 
+    def beside(self, needs: ShardNeeds, participants: int = 1) -> Machine:
+        """Return this machine with the room that such participants leave."""
+        shards = participants * needs.shards
+        taken = {name: self.free_resources.get(name, 0.0) - shards * amount for name, amount in needs.resources}
+        return replace(
+            self,
+            free_cpus=self.free_cpus - shards * needs.cpus,
+            free_gpus=self.free_gpus - shards * needs.gpus,
+            free_memory=self.free_memory - shards * needs.memory,
+            free_resources={**self.free_resources, **taken},
+        )
+
     def __str__(self) -> str:
+        if self.is_draining:
+            return f"{self.name} (being drained)"
         gpus = f"{self.free_gpus:g} of {counted(self.gpus, 'GPU')}" if self.gpus else "no GPU"
         return f"{self.name} ({gpus}, {self.free_cpus:g} of {counted(self.cpus, 'CPU')})"
+
+
+def _matches(label: str | None, selector: str) -> bool:
+    """Whether a node's label is one that Ray's selector asks for: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
+    wanted = selector.removeprefix("!")
+    values = [value.strip() for value in wanted[3:-1].split(",")] if wanted.startswith("in(") else [wanted]
+    return (label in values) != selector.startswith("!")
 
 
 def machines() -> list[Machine]:
     """Return the machines of the cluster to which this process is connected."""
     free = available_resources_per_node()
+    draining = state.get_draining_nodes()
     found = []
     for node in ray.nodes():
         if node["Alive"]:
@@ -61,7 +100,10 @@ def machines() -> list[Machine]:
                 source.get(kind, 0.0) for source in (total, left) for kind in ("CPU", "GPU")
             )
             name = address if host == address else f"{host}, {address}"
-            found.append(Machine(name, cpus, gpus, free_cpus, free_gpus, node["NodeID"], left.get("memory", 0.0)))
+            machine = Machine(name, cpus, gpus, free_cpus, free_gpus, node["NodeID"], left.get("memory", 0.0))
+            custom = {kind: left.get(kind, 0.0) for kind in total}
+            is_draining = machine.node_id in draining
+            found.append(replace(machine, free_resources=custom, labels=node["Labels"], is_draining=is_draining))
     return found
 
 
@@ -77,29 +119,31 @@ def describe(machines: Sequence[Machine]) -> str:
     return f"{text} and {len(ranked) - MAX_LISTED} other machines" if len(ranked) > MAX_LISTED else text
 
 
-def spread_holders(
-    holders: Sequence[tuple[int, ShardNeeds]], available: Sequence[Machine], placed: Sequence[tuple[str, ShardNeeds]]
+def spread(
+    participants: Sequence[tuple[int, ShardNeeds]],
+    available: Sequence[Machine],
+    placed: Sequence[tuple[str, ShardNeeds]] = (),
 ) -> list[str]:
-    """Return the id of each holder's node; empty for one that has no room, so that Ray may start a node for it.
+    """Return the id of each participant's node; empty for one that has no room, so that Ray may start a node for it.
 
-    Ray would pack them, but those of a stage must not fail together. So each gets a machine without another holder of
-    its stage, and with few participants for its size.
+    Ray would pack them, but those of a stage must not fail together. So each gets a machine without another one of its
+    stage, and with few participants for its size.
 
     Args:
-        holders: the stage and the needs of each.
+        participants: the stage and the needs of each.
         available: the machines of the cluster. Ray may not have subtracted what `placed` has reserved yet.
         placed: the node and the needs of each other participant.
     """
-    participants = Counter(node_id for node_id, _ in placed)
+    load = Counter(node_id for node_id, _ in placed)
     left = {}
     for machine in available:
         reserved = sum(needs.shards * needs.cpus for node_id, needs in placed if node_id == machine.node_id)
         left[machine.node_id] = replace(machine, free_cpus=min(machine.free_cpus, machine.cpus - reserved))
     of_stage = Counter[tuple[str, int]]()
     chosen = []
-    for stage, needs in holders:
+    for stage, needs in participants:
         ranks = {
-            node_id: (of_stage[node_id, stage], (participants[node_id] + 1) / machine.cpus)
+            node_id: (of_stage[node_id, stage], (load[node_id] + 1) / machine.cpus)
             for node_id, machine in left.items()
             if machine.room_for(needs) > 0
         }
@@ -107,14 +151,35 @@ def spread_holders(
         chosen.append(best)
         if best:
             of_stage[best, stage] += 1
-            participants[best] += 1
-            left[best] = replace(left[best], free_cpus=left[best].free_cpus - needs.shards * needs.cpus)
-            left[best] = replace(left[best], free_memory=left[best].free_memory - needs.shards * needs.memory)
+            load[best] += 1
+            left[best] = left[best].beside(needs)
     return chosen
 
 
 class NoRoomError(ConfigError):
     """The cluster has no room for all participants; the message says what they need, and what the machines have."""
+
+
+def reserve(
+    needs: ShardNeeds, selector: Mapping[str, str], resources: Mapping[str, float] | None = None
+) -> PlacementGroup:
+    """Ask Ray for the room of one participant, on a node that also has these labels and resources."""
+    bundles = [{**bundle, **(resources or {})} for bundle in needs.bundles()]
+    labels = {**selector, **dict(needs.labels)}
+    if selector.get(NODE_ID, "!")[0] != "!":  # a chosen node is among those that a user's selector names
+        labels[NODE_ID] = selector[NODE_ID]
+    return placement_group(bundles, "STRICT_PACK", bundle_label_selector=[labels] * len(bundles) if labels else None)
+
+
+@contextlib.contextmanager
+def reserved_on(nodes: Sequence[str], needs: Sequence[ShardNeeds]) -> Iterator[None]:
+    """Reserve room for participants on these nodes until the block ends. Raises NoRoomError."""
+    groups = [reserve(one, {NODE_ID: node}) for node, one in zip(nodes, needs, strict=True)]
+    try:
+        _wait(groups, needs, CHOSEN_NODE_S, lambda text: None)
+        yield
+    finally:
+        _remove(groups)
 
 
 @contextlib.contextmanager
@@ -125,50 +190,67 @@ def reserved_nodes(
     *,
     here: bool = False,
     holders: Mapping[int, int] | None = None,
+    stages: Sequence[int] = (),
+    avoid: Collection[str] = (),
 ) -> Iterator[list[str]]:
     """Reserve room for participants until the block ends; yield the id of each one's node.
 
-    Ray chooses the nodes, and starts new ones if the cluster can grow. The reservation ends with this process, so a
-    driver that is killed leaves nothing behind. A participant that has started reserves its room itself.
+    If they do not fit at once, Ray chooses the nodes, and starts new ones if the cluster can grow. The reservation ends
+    with this process, so a driver that is killed leaves nothing behind. A participant that has started reserves its
+    room itself.
 
     Args:
         needs: of each participant. They may differ.
         timeout_s: how long to wait for room.
         show_phase: displays what is being waited for.
         here: take the node of this process, which has the participants' files and their port.
-        holders: the place of each holder in `needs` -> its stage. They are placed last, by `spread_holders`.
+        holders: the place of each holder in `needs` -> its stage. They are placed last, by `spread`.
+        stages: the stage of each participant, if all are to be placed by `spread`.
+        avoid: the ids of nodes that get none.
 
     Raises NoRoomError.
     """
-    node = {f"node:{ray.util.get_node_ip_address()}": 0.001} if here and len(machines()) > 1 else {}
+    available = [machine for machine in machines() if machine.node_id not in avoid]
+    chosen = spread(list(zip(stages, needs, strict=True)), available) if stages else [""]
+    with contextlib.ExitStack() as reservation:
+        if all(chosen):
+            try:
+                reservation.enter_context(reserved_on(chosen, needs))
+            except NoRoomError:
+                pass
+            else:
+                yield chosen
+                return
+    node = {f"node:{ray.util.get_node_ip_address()}": 0.001} if here and len(available) > 1 else {}
+    elsewhere = {NODE_ID: f"!in({','.join(avoid)})"} if avoid else {}
     holders = holders or {}
-    groups = {
-        place: placement_group([bundle | node for bundle in one.bundles()], "STRICT_PACK")
-        for place, one in enumerate(needs)
-        if place not in holders
-    }
+    groups = {place: reserve(one, elsewhere, node) for place, one in enumerate(needs) if place not in holders}
     try:
         _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
         if holders:
             placed = [(_node(group), needs[place]) for place, group in groups.items()]
-            chosen = spread_holders([(stage, needs[place]) for place, stage in holders.items()], machines(), placed)
+            chosen = spread([(stage, needs[place]) for place, stage in holders.items()], machines(), placed)
             for place, node_id in zip(holders, chosen, strict=True):
-                selector = [{"ray.io/node-id": node_id}] * needs[place].shards if node_id else None
-                groups[place] = placement_group(needs[place].bundles(), "STRICT_PACK", bundle_label_selector=selector)
+                groups[place] = reserve(needs[place], {NODE_ID: node_id} if node_id else {})
             _wait(list(groups.values()), [needs[place] for place in groups], timeout_s, show_phase)
         yield [_node(groups[place]) for place in range(len(needs))]
     finally:
-        with contextlib.suppress(ray.exceptions.RayError):
-            for group in groups.values():
-                remove_placement_group(group)
+        _remove(groups.values())
+
+
+def _remove(groups: Iterable[PlacementGroup]) -> None:
+    with contextlib.suppress(ray.exceptions.RayError):
+        for group in groups:
+            remove_placement_group(group)
 
 
 def _wait(
     groups: list[PlacementGroup], needs: Sequence[ShardNeeds], timeout_s: float, show_phase: Callable[[str], None]
 ) -> None:
+    """Wait until all groups have room at once. One that had it loses it again if its node dies."""
     deadline = time.monotonic() + timeout_s
-    for group in groups:
-        while not group.wait(min(1.0, max(0.1, deadline - time.monotonic()))):
+    while pending := [group for group in groups if placement_group_table(group)["state"] != "CREATED"]:
+        if not pending[0].wait(min(1.0, max(0.1, deadline - time.monotonic()))):
             waiting = [
                 str(need)
                 for one, need in zip(groups, needs, strict=True)

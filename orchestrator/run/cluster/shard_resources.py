@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard, holder_shares
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import CoresShared, GpusShared
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import RayConfig, RunConfig
 from orchestrator.run.cluster.machines import Machine, machines
 from sharding.local_config import LocalConfig
 
@@ -22,6 +22,8 @@ all of them; with a lower one, small simulations do not use the GPU at home."""
 OWN_CLUSTER_TIMEOUT_S = 10.0
 """How long participants wait for room in a cluster that was started for them. Nobody else uses it, and it does not
 grow; only Ray may be slow."""
+GROWING_TIMEOUT_S = 86_400.0
+"""How long a run that grows waits for its first nodes. An autoscaler may need hours to get spot instances."""
 
 
 def share_cluster(
@@ -42,6 +44,8 @@ def share_cluster(
         devices: of those participants that may have others than `config.local`.
     """
     available = machines()
+    if config.mesh.profile == "local" and not own and (len(available) > 1 or config.grows):
+        config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, profile="lan"))
     chosen = choose_resources(config, participants, available, devices)
     is_scarce = chosen.ray.gpus_per_shard < 1 and any(machine.gpus for machine in available)
     wants_gpus = any(one.wants_cards for one in _everybody(config, participants, devices))
@@ -69,7 +73,13 @@ def choose_resources(
         devices: of those participants that may have others than `config.local`.
     """
     everybody = _everybody(config, participants, devices)
-    gpus = config.ray.gpus_per_shard or _gpus(everybody, available)
+    kind = config.ray.with_choice_of_nodes(ShardNeeds())
+    is_one_machine = len(available) == 1 and available[0].cpus > 0
+    available = [machine for machine in available if machine.has_kind_of(kind)]
+    if config.grows and config.site.starts_all and not config.layout.has_holders:
+        return _for_growth(config, everybody, available, is_one_machine=is_one_machine and bool(available))
+    gpus = config.ray.gpus_per_shard or (1.0 if config.ray.accelerator_type and not available else 0.0)
+    gpus = gpus or _gpus(everybody, available)
     wanted = 1.0 if gpus else float(config.local.threads)
     if config.layout.has_holders:  # for the CPUs, a holder counts like a participant with several shards
 
@@ -80,6 +90,28 @@ def choose_resources(
         everybody = list(map(widened, everybody))
     cpus = config.ray.cpus_per_shard or _cpus(wanted, gpus, everybody, available)
     return dataclasses.replace(config, ray=dataclasses.replace(config.ray, cpus_per_shard=cpus, gpus_per_shard=gpus))
+
+
+def _for_growth(
+    config: RunConfig, everybody: Sequence[LocalConfig], available: Sequence[Machine], *, is_one_machine: bool
+) -> RunConfig:
+    """A run that grows waits for whole devices, or it would fill its first node with all its replicas.
+
+    On a single machine, such as a laptop, no others will come. The first participants then share what there is.
+    """
+    ray = config.ray
+    has_gpus = bool(ray.accelerator_type) or any(machine.gpus for machine in available)
+    uses_gpus = any(one.device == "cuda" or (has_gpus and one.wants_cards) for one in everybody)
+    gpus = ray.gpus_per_shard or (_gpus(everybody, available) if is_one_machine else float(uses_gpus))
+    cpus = 1.0 if gpus else float(config.local.threads)
+    if is_one_machine:
+        shards = sum(one.world_size for one in everybody)
+        cpus = min(cpus, math.floor(10_000 * available[0].cpus / shards) / 10_000)
+    cpus = ray.cpus_per_shard or cpus
+    is_default = ray.placement_timeout_s == RayConfig.placement_timeout_s
+    timeout_s = GROWING_TIMEOUT_S if is_default else ray.placement_timeout_s
+    ray = dataclasses.replace(ray, cpus_per_shard=cpus, gpus_per_shard=gpus, placement_timeout_s=timeout_s)
+    return dataclasses.replace(config, ray=ray)
 
 
 def _everybody(config: RunConfig, participants: int, devices: Sequence[LocalConfig]) -> list[LocalConfig]:
@@ -120,9 +152,5 @@ def _all_fit(everybody: Sequence[LocalConfig], cpus: float, gpus: float, availab
         for number, machine in enumerate(left):
             placed = min(kinds[needs], machine.room_for(needs))
             kinds[needs] -= placed
-            left[number] = dataclasses.replace(
-                machine,
-                free_cpus=machine.free_cpus - placed * needs.shards * needs.cpus,
-                free_gpus=machine.free_gpus - placed * needs.shards * needs.gpus,
-            )
+            left[number] = machine.beside(needs, placed)
     return not kinds.total()

@@ -18,6 +18,10 @@ class RunFailedError(Exception):
         self.damaged_checkpoint = damaged_checkpoint
 
 
+class RestartNeededError(Exception):
+    """The participants cannot go on, and none of them commits anything any more. The message says why."""
+
+
 class AlreadyFinishedError(ConfigError):
     """The run that a command would continue has trained its last step."""
 

@@ -13,6 +13,7 @@ import ray
 from actors.interface.spec import MIN_TIMEOUT_S
 from actors.interface.status import MeshStatus, PollAnswer
 from actors.run_events.driver import ParticipantAnswers, ParticipantLost
+from actors.run_events.nodes import NodeEnding
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS
@@ -22,13 +23,14 @@ from orchestrator.run.monitoring.commit_order import COMMIT_GAP_S as COMMIT_GAP_
 from orchestrator.run.monitoring.commit_order import CommitOrder as CommitOrder
 from orchestrator.run.monitoring.driver_faults import DriverFaults
 from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
-from orchestrator.run.participants.launcher import LaunchedParticipant
+from orchestrator.run.participants.launcher import GONE_FOR_GOOD, LaunchedParticipant
 from orchestrator.telemetry.telemetry import Telemetry
 
 POLL_INTERVAL_S = 0.25
 SERVING_POLL_INTERVAL_S = 1.0
 """The time between polls in a run that only serves. It has no commits to show, and each poll interrupts the threads of
 a shard."""
+STATUS_INTERVAL_S = 1.0
 POLLS_PER_STEP = 8
 """Long steps are polled less often, but not less than such a run: each poll takes processor time from the shards."""
 QUIET_S = 5.0
@@ -50,7 +52,7 @@ STRANDED_S = 5.0
 """Participants that want to leave end after this time without a quorum: nobody can let them go."""
 
 ENDED = ("finished", "stopped")
-ABSENT = ("lost", "left")
+ABSENT = ("lost", "left", "failed")
 
 
 @dataclass
@@ -74,6 +76,19 @@ class PolledParticipant:
     """Whether Ray has said that it does not start it again, so that waiting for it would be in vain."""
     last_commit: tuple[int, int] = (0, 0)
     """Era and commit of the newest record that was received."""
+    answer: PollAnswer | None = None
+    """Its newest answer."""
+    owes_since: float | None = None
+    """When the first poll was sent that it has not answered."""
+    notice_s: float | None = None
+    """The notice that it has had of its node's end."""
+    end_reason: str = ""
+    """Why it has failed, or stops the run."""
+
+    @property
+    def is_answering(self) -> bool:
+        """Whether it has answered the newest poll."""
+        return self.owes_since is None
 
     def is_due(self, now: float) -> bool:
         """Whether to poll it again."""
@@ -81,11 +96,15 @@ class PolledParticipant:
         return self.pending is None and now - self.polled_at > interval
 
 
+Supervise = Callable[[Sequence[PolledParticipant], MeshStatus | None], bool]
+"""See `Supervisor.poll`."""
+
+
 class RunMonitor:
     """The driver's loop. Any participant may be lost at any time: the run continues without it.
 
     Args:
-        started: the participants; those that join later are appended to it.
+        started: the participants; those that join later are appended to it, and those that are gone removed.
         first_commit: number of the step that the run begins with.
         telemetry: receives commits in order, events, and the status of the mesh.
         faults: faults that hit the driver.
@@ -98,6 +117,7 @@ class RunMonitor:
         after: the last commit that the report has from an earlier driver.
         is_patient: wait without a limit for participants that do not answer, as a hosted run does.
         rests: wait for news while there is none. `on_status` and `renew` are then called only every few seconds.
+        supervise: called after each round of polls. With it, the failure of one participant is not that of the run.
     """
 
     def __init__(
@@ -115,11 +135,13 @@ class RunMonitor:
         after: CommitRecord | None = None,
         is_patient: bool = False,
         rests: bool = False,
+        supervise: Supervise | None = None,
     ) -> None:
+        self._supervise = supervise
         self._rests = rests
         self._news_at = time.monotonic()
         self._on_status = on_status
-        self._is_patient = is_patient
+        self._is_patient = is_patient or supervise is not None
         self._renew = renew
         self._is_told_to_leave = is_told_to_leave
         self._save_grace_s = save_grace_s
@@ -154,8 +176,12 @@ class RunMonitor:
             step = max(self._order.step, self._round_step)
             self._faults.inject_due(step, self._telemetry.event)
             self._churn.perform_due(step, self._telemetry.report)
-            if not is_resting:
-                self._forward_status()
+            status = None if is_resting else self._forward_status()
+            if self._supervise is not None and self._supervise(self._polled, status):
+                self._forward_commits(skip_gaps=True)
+                time.sleep(interval_s)
+                continue  # the participants stop, but the run does not
+            self._check_not_all_lost()
             phases = {participant.phase for participant in self._polled}
             if self._end_is_reported():
                 self._faults.inject_due(self._order.step, self._telemetry.event)
@@ -176,6 +202,8 @@ class RunMonitor:
         if not phases & set(ENDED):
             return False
         self._ended_at = self._ended_at or time.monotonic()
+        if self._supervise is not None:  # a newcomer that is just starting has nothing to report
+            phases.discard("starting")
         saves = any(one.is_stopping and one.phase not in (*ENDED, *ABSENT) for one in self._polled)
         grace_s = self._save_grace_s if saves else END_GRACE_S
         if phases <= {*ENDED, *ABSENT} or time.monotonic() - self._ended_at > grace_s:
@@ -196,6 +224,7 @@ class RunMonitor:
         """Forward news once, after a moment; return whether the run has ended here. Raises RunFailedError."""
         time.sleep(POLL_INTERVAL_S)
         self._poll()
+        self._check_not_all_lost()
         self._forward_commits()
         return self._end_is_reported() or all(one.phase in ABSENT for one in self._polled)
 
@@ -206,24 +235,29 @@ class RunMonitor:
         """
         while any(one.phase not in (*ENDED, *ABSENT) for one in self._polled) and not self._is_stranded():
             self._poll()
+            self._check_not_all_lost()
             self._forward_commits()
             self._forward_status()
             time.sleep(POLL_INTERVAL_S)
         self._forward_commits(skip_gaps=True)
 
     def _poll(self, *, awaits_news: bool = False) -> None:
-        self._polled += [PolledParticipant(launched) for launched in self._started[len(self._polled) :]]
+        known = {id(participant.launched): participant for participant in self._polled}
+        self._polled = [known.get(id(launched)) or PolledParticipant(launched) for launched in list(self._started)]
         now = time.monotonic()
         self._excuse_sleep(now)
         for participant in self._polled:
             if participant.is_due(now):
                 participant.polled_at = now
                 actor = participant.launched.actor
-                known = self._order.era, self._order.step, participant.last_event, participant.last_slot
-                participant.pending = actor.await_news.remote(*known) if awaits_news else actor.poll.remote(*known)
-        pending = [participant.pending for participant in self._polled if participant.pending is not None]
-        timeout_s = SERVING_POLL_INTERVAL_S if awaits_news else POLL_TIMEOUT_S
-        ready, _ = ray.wait(pending, num_returns=len(pending), timeout=timeout_s)
+                newest = self._order.era, self._order.step, participant.last_event, participant.last_slot
+                participant.pending = actor.await_news.remote(*newest) if awaits_news else actor.poll.remote(*newest)
+                participant.owes_since = participant.owes_since or now
+        asked = [participant for participant in self._polled if participant.pending is not None]
+        # One that has missed a round may be on a dead node, and must not delay the news of the others.
+        awaited = [one.pending for one in asked if awaits_news or one.owes_since == now]
+        ray.wait(awaited, num_returns=len(awaited), timeout=SERVING_POLL_INTERVAL_S if awaits_news else POLL_TIMEOUT_S)
+        ready, _ = ray.wait([one.pending for one in asked], num_returns=len(asked), timeout=0)
         for participant in self._polled:
             if participant.pending is None:
                 continue
@@ -233,9 +267,11 @@ class RunMonitor:
             elif now - participant.polled_at > LOST_AFTER_S:
                 participant.pending = None
                 self._mark_lost(participant, f"no answer for {LOST_AFTER_S:.0f} s")
+
+    def _check_not_all_lost(self) -> None:
         are_absent = all(participant.phase in ABSENT for participant in self._polled)
         may_return = self._is_patient and not all(participant.is_dead for participant in self._polled)
-        if are_absent and not may_return and now - self._answered_at > ALL_LOST_AFTER_S:
+        if are_absent and not may_return and time.monotonic() - self._answered_at > ALL_LOST_AFTER_S:
             raise RunFailedError(f"No participant of this site has answered for {ALL_LOST_AFTER_S:.0f} s.")
 
     def _excuse_sleep(self, now: float) -> None:
@@ -246,6 +282,7 @@ class RunMonitor:
             self._answered_at = min(now, self._answered_at + slept)
             for participant in self._polled:
                 participant.polled_at += slept * (participant.pending is not None)
+                participant.owes_since = participant.owes_since and participant.owes_since + slept
 
     def _receive(self, participant: PolledParticipant) -> None:
         """Take the answer of a poll. Raises RunFailedError if the participant reports that the run failed."""
@@ -253,8 +290,10 @@ class RunMonitor:
         participant.pending = None
         try:
             result: PollAnswer | tuple[PollAnswer, MeshStatus | None] = ray.get(pending)
-        except (ray.exceptions.RayActorError, ray.exceptions.ObjectLostError) as error:  # large answers stay behind
-            participant.is_dead = isinstance(error, ray.exceptions.ActorDiedError)
+        except ray.exceptions.RayTaskError:
+            raise
+        except ray.exceptions.RayError as error:  # Ray has many ways to say that a process or its node is gone
+            participant.is_dead = isinstance(error, GONE_FOR_GOOD)
             self._mark_lost(participant, "its mesh process died", died=True)
             return
         answer, status = result if isinstance(result, tuple) else (result, None)
@@ -265,6 +304,9 @@ class RunMonitor:
             name = participant.launched.spec.name
             self._telemetry.report(ParticipantAnswers(name), name)
         participant.phase = answer.phase
+        participant.answer = answer
+        participant.owes_since = None
+        participant.end_reason = answer.failure or participant.end_reason
         participant.is_dead = False
         self._order.add(answer.records)
         if answer.records:
@@ -274,9 +316,13 @@ class RunMonitor:
             self._telemetry.decided(proven)
         for number, event in answer.events:
             participant.last_event = number
-            participant.is_stopping |= event.name == RunStopping.__name__
+            if event.name == RunStopping.__name__:
+                participant.is_stopping = True
+                participant.end_reason = event.data.get("reason", "")
+            elif event.name == NodeEnding.__name__:
+                participant.notice_s = event.data["notice_s"]
             self._telemetry.event(event)
-        if answer.failure and answer.phase == "failed":
+        if answer.failure and answer.phase == "failed" and (self._supervise is None or answer.damaged_checkpoint):
             raise RunFailedError(answer.failure, answer.damaged_checkpoint)
         if status is not None and participant.phase not in ABSENT:
             with contextlib.suppress(ray.exceptions.RayError):
@@ -297,23 +343,37 @@ class RunMonitor:
                 self._telemetry.commit(record)
                 self._check_commit(record)
 
-    def _forward_status(self) -> None:
-        """Once a second, forward the status that one participant reports."""
-        if time.monotonic() - self._status_at < 1.0:
-            return
+    def _forward_status(self) -> MeshStatus | None:
+        """Once a second, forward the status that one participant reports, and return it."""
+        interval_s = POLL_INTERVAL_S if self._is_one_just_silent() else STATUS_INTERVAL_S
+        if time.monotonic() - self._status_at < interval_s:
+            return None
         self._status_at = time.monotonic()
         present = self._observer()
         if present is None:
-            return
+            return None
         with contextlib.suppress(ray.exceptions.RayError):
             call = present.launched.actor.status.remote()
             ready, _ = ray.wait([call], timeout=1.0)
             if ready:
-                self._take_status(ray.get(call), present)
+                status: MeshStatus = ray.get(call)
+                self._take_status(status, present)
+                return status
+        return None
+
+    def _is_one_just_silent(self) -> bool:
+        """The run may be without a quorum until its supervisor has seen that."""
+        now = time.monotonic()
+        silences = (now - one.owes_since for one in self._polled if one.owes_since is not None)
+        return self._supervise is not None and any(seconds < LOST_AFTER_S for seconds in silences)
 
     def _observer(self) -> PolledParticipant | None:
         """Return whom to ask for the status. In a large run, only voters get a commit's details without asking."""
         present = [one for one in self._polled if one.phase not in ABSENT]
+        present = [one for one in present if one.is_answering] or present
+        if self._supervise is not None:  # a newcomer, or one that is cut off, knows less of the run
+            newest = max((one.answer.view for one in present if one.answer and one.answer.is_member), default=-1)
+            present = [one for one in present if one.answer and one.answer.view >= newest]
         voter = next((one for one in present if one.launched.spec.name in self._voters), None)
         return voter or max(present, key=lambda one: one.last_commit, default=None)
 

@@ -6,13 +6,13 @@ import contextlib
 import dataclasses
 import time
 from collections import ChainMap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
 import ray
-from ray.exceptions import RayActorError
+from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayActorError
 from ray.util import list_named_actors
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -30,6 +30,7 @@ from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.cluster.machines import reserved_nodes
 from orchestrator.run.cluster.memory_check import check_memory, with_memory_shares
 from orchestrator.run.participants.addresses import check_cluster_addresses
+from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.names import participant_names
@@ -54,9 +55,12 @@ ANSWER_TIMEOUT_S = 180.0
 """The time limit for each step of the launch."""
 LOOK_INTERVAL_S = 2.0
 """The seconds between two looks at who is still awaited."""
+GONE_FOR_GOOD = (ActorDiedError, ActorUnschedulableError)
+"""Ray does not start such an actor again. The second is what it says when the actor's node has died."""
+_DIED = (RayActorError, ActorUnschedulableError, DiedAtStartError)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class LaunchedParticipant:
     """A participant that this driver started."""
 
@@ -69,6 +73,18 @@ class LaunchedParticipant:
         if ray.is_initialized():  # otherwise this call would start a Ray cluster
             with contextlib.suppress(ray.exceptions.RayError, ValueError):
                 ray.kill(self.actor, no_restart=True)
+
+
+def end_participants(participants: Sequence[LaunchedParticipant], *, quick: bool = False) -> None:
+    """Kill participants. Before, they delete their files and, unless `quick`, release their resources."""
+    if not ray.is_initialized():
+        return
+    actors = [participant.actor for participant in participants]
+    calls = [actor.remove_files.remote() if quick else actor.end.remote() for actor in actors]
+    if calls:  # a job that does not end within 3 s is killed by Ray
+        ray.wait(calls, num_returns=len(calls), timeout=1.0 if quick else 5.0)
+    for participant in participants:
+        participant.kill()
 
 
 def fault_folder(report_folder: str) -> Path:
@@ -106,6 +122,9 @@ def launch(
     show_phase: Callable[[str], None],
     started: list[LaunchedParticipant],
     tell: Callable[[RunEvent], None] = lambda event: None,
+    *,
+    is_supervised: bool = False,
+    avoid: Collection[str] = (),
 ) -> Genesis | None:
     """Start the participants of this site; return what it knows of the beginning of the run, see `genesis_of`.
 
@@ -115,6 +134,8 @@ def launch(
         show_phase: displays what is being done.
         started: each participant is appended once its actor exists, so that the caller can end it after an error.
         tell: takes what this site has to know about its share of the model.
+        is_supervised: see `ParticipantSpec.is_supervised`.
+        avoid: the ids of nodes that get no participant.
 
     Raises ConfigError for settings that do not fit the Ray cluster or the invitation.
     """
@@ -131,11 +152,16 @@ def launch(
     needs = [spec.needs for spec in specs]
     holders = {place: spec.stage.index for place, spec in enumerate(specs) if spec.is_holder}
     timeout_s = config.ray.placement_timeout_s
-    with reserved_nodes(needs, timeout_s, show_phase, here=config.mesh.hosted, holders=holders) as nodes:
-        specs = with_memory_shares(specs, nodes)
-        started.extend(
-            LaunchedParticipant(spec, _create_actor(spec, node)) for spec, node in zip(specs, nodes, strict=True)
-        )
+    stages = [spec.stage.index for spec in specs] if is_supervised else ()
+    here_only = config.mesh.hosted
+    with reserved_nodes(
+        needs, timeout_s, show_phase, here=here_only, holders=holders, stages=stages, avoid=avoid
+    ) as nodes:
+        specs = [
+            dataclasses.replace(spec, node=node, is_supervised=is_supervised)
+            for spec, node in zip(with_memory_shares(specs, nodes), nodes, strict=True)
+        ]
+        started.extend(map(create_participant, specs))
         actors = [participant.actor for participant in started]
         names = [spec.name for spec in specs]
         calls = [actor.open.remote(new_run=members is None) for actor in actors]
@@ -194,12 +220,15 @@ def create_newcomer(
 
     Raises NoRoomError.
     """
-    initial = config.layout.founders
-    name = participant_names(config.run_id, initial + number)[-1]
-    spec = dataclasses.replace(participant_spec(config, name, None, number), spare=spare)
-    spec = _with_faults(config, report, spec)
+    spec = newcomer_spec(config, report, number)
     with reserved_nodes([spec.needs], NEWCOMER_ROOM_TIMEOUT_S, lambda _: None) as [node]:
-        return LaunchedParticipant(spec, _create_actor(spec, node))
+        return create_participant(dataclasses.replace(spec, spare=spare, node=node))
+
+
+def newcomer_spec(config: RunConfig, report: ReportOpener, number: int) -> ParticipantSpec:
+    """Return the spec of a participant that joins a running run. Numbers begin at 1."""
+    name = participant_names(config.run_id, config.layout.founders + number)[-1]
+    return _with_faults(config, report, participant_spec(config, name, None, number))
 
 
 def start_newcomer(config: RunConfig, newcomer: LaunchedParticipant, others: Sequence[LaunchedParticipant]) -> None:
@@ -207,11 +236,8 @@ def start_newcomer(config: RunConfig, newcomer: LaunchedParticipant, others: Seq
 
     Raises RayError, IdentityError, or ValueError if none of the others answers.
     """
-    addresses: list[str] = []
-    for participant in others:
-        with contextlib.suppress(ray.exceptions.RayError):
-            addresses.append(ray.get(participant.actor.address.remote(), timeout=5.0))
-    addresses = [address for address in addresses if address]
+    calls = [participant.actor.address.remote() for participant in others[:MAX_BOOTSTRAP_ADDRESSES]]
+    addresses = [address for address in answers_in_time(calls, 5.0) if address]
     if not addresses:
         raise ValueError("no participant answered to tell it the address of the mesh")
     actor = newcomer.actor
@@ -219,7 +245,7 @@ def start_newcomer(config: RunConfig, newcomer: LaunchedParticipant, others: Seq
     owner = Owner.load(owner_folder(config.run_id))
     certificate = owner.issue(public_key, newcomer.spec.name, config.run_id, holder=cluster_group(config))
     ray.get(actor.listen.remote(certificate, owner.ca_pem), timeout=ANSWER_TIMEOUT_S)
-    ray.get(actor.start.remote(addresses[:MAX_BOOTSTRAP_ADDRESSES]), timeout=ANSWER_TIMEOUT_S)
+    ray.get(actor.start.remote(addresses), timeout=ANSWER_TIMEOUT_S)
 
 
 def _with_faults(config: RunConfig, report: ReportOpener, spec: ParticipantSpec) -> ParticipantSpec:
@@ -232,18 +258,19 @@ def _with_faults(config: RunConfig, report: ReportOpener, spec: ParticipantSpec)
     return dataclasses.replace(spec, faults=faults, faults_folder=str(fault_folder(report.folder)), places=places)
 
 
-def _create_actor(spec: ParticipantSpec, node: str) -> Any:
-    """Create the participant's MeshActor. Ray restarts it on this node only: there are its key and its state."""
-    strategy = NodeAffinitySchedulingStrategy(node, soft=False)
+def create_participant(spec: ParticipantSpec) -> LaunchedParticipant:
+    """Create the participant's MeshActor. Ray restarts it on its node only: there are its key and its state."""
+    strategy = NodeAffinitySchedulingStrategy(spec.node, soft=False)
     options = cast(Any, MeshActor).options(
         name=spec.actor_name, namespace=NAMESPACE, lifetime="detached", scheduling_strategy=strategy
     )
-    return options.remote(spec)
+    return LaunchedParticipant(spec, options.remote(spec))
 
 
 def _new_owner(config: RunConfig) -> Owner:
     """Create the key of the run's owner. It stays on this machine, where `tessera remove-voters` finds it."""
-    delete_owner(config.run_id)  # of an earlier run: this driver has claimed the run id
+    if not config.checkpoint.is_restart:
+        delete_owner(config.run_id)  # of an earlier run: this driver has claimed the run id
     return Owner.load_or_create(owner_folder(config.run_id))
 
 
@@ -266,7 +293,7 @@ def answers(
         ready, missing = ray.wait(list(calls), num_returns=len(calls), timeout=LOOK_INTERVAL_S)
         try:
             answered = ray.get(ready)  # raises an error before the others have answered
-        except (RayActorError, DiedAtStartError):
+        except _DIED:
             for call in ready:
                 _check_alive(participants[calls.index(call)], call, doing)
             raise
@@ -284,7 +311,7 @@ def _check_alive(participant: str, call: Any, doing: str) -> None:
     """Raise DiedAtStartError, which names the participant, if its call has ended with its process."""
     try:
         ray.get(call)
-    except (RayActorError, DiedAtStartError) as error:
+    except _DIED as error:
         cause = f": {reason(error)}" if isinstance(error, RayActorError) and error.actor_init_failed else ""
         raise DiedAtStartError(f"The process of {participant} died while {doing}{cause}") from None
 

@@ -125,7 +125,7 @@ def participant_spec(
         address = ListenAddress(address.host, advertised_host=NOWHERE)
         mesh = replace(mesh, has_ticket=True)
     sections = ParticipantSections.taken_from(config, local=local, emulate=emulate, mesh=mesh)
-    needs = ShardNeeds(local.world_size, config.ray.cpus_per_shard or MIN_CPUS, gpus)
+    needs = config.ray.with_choice_of_nodes(ShardNeeds(local.world_size, config.ray.cpus_per_shard or MIN_CPUS, gpus))
     if is_holder and not gpus:
         memory = (
             0 if local.ignore_memory_estimate else holder_memory(ParticipantSections(**sections), part).machine.total

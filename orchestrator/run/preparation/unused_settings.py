@@ -181,12 +181,19 @@ def _layout(config: RunConfig) -> Notes:
         yield from _unused(config, "there is no public.page", *(f"public.{name}" for name in OF_THE_PAGE))
     if config.mesh.hosted or not config.site.starts_all:
         yield from _unused(config, "only a run that starts all its participants itself starts spares", "layout.spares")
+    if not config.site.starts_all or layout.reserved_stages:
+        yield from _unused(config, "this run grows by those who join it", "layout.max_replicas")
+    elif config.faults or config.churn:
+        yield from _unused(config, "only `faults` and `churn` decide who is in this run", "layout.max_replicas")
+    elif layout.max_replicas > (most := max(layout.replicas, config.train.num_microbatches)):
+        reason = f"a step has only {config.train.num_microbatches} microbatches to share"
+        yield SettingNotApplied.of("layout.max_replicas", layout.max_replicas, reason, most)
     if config.mesh.hosted:  # its stages and replicas depend on who comes
         return
     if layout.stages == 1 and layout.max_model_share < 1:
         reason = "with layout.stages=1 each participant holds the whole model"
         yield from _unused(config, reason, "layout.max_model_share")
-    expects_guests = config.mesh.profile == "wan" or layout.reserved_stages or config.churn
+    expects_guests = config.mesh.profile == "wan" or layout.reserved_stages or config.churn or layout.max_replicas
     if layout.stages == 1:
         yield from _unused(config, "only a neighbouring stage can have a pass checked", "consensus.check_share")
     elif layout.replicas == 1 and not expects_guests:

@@ -403,7 +403,8 @@ class RunInvariants:
         if decision.record is not None and _has_flowed(decision.record) and not decision.finished:
             self._check_dropped(decision.record, decision.changes)
         before = self.decisions.get(slot - 1)
-        if slot == 0:
+        is_lone_founder = slot == 1 and before is None and len(decision.members) == 1  # it decides before any effect
+        if slot == 0 or is_lone_founder:
             return
         if before is None:
             self._broken(f"{name} has a decision for slot {slot}, and there is none for the slot before")

@@ -205,6 +205,11 @@ class Report:
         self._changes: list[ShownChange] = []
         self.clear()
 
+    def restarted(self, config: Mapping[str, Any]) -> None:
+        """Take the config with which the driver starts the run again."""
+        self._config = plain(dict(config))
+        self.first_era = first_era(self._config)
+
     def set_total_steps(self, steps: int) -> None:
         """Take the number of the last commit, which `tessera set` can change. 0 changes nothing."""
         self._total_steps = steps or self._total_steps

@@ -134,6 +134,11 @@ class Recorder:
             self._add_unreported()
             self._write_report()
 
+    def restarted(self) -> None:
+        """The next `begin` is that of the same training, with other participants and decisions."""
+        self._resumes = True
+        self._reported = Ranges()
+
     def _set_earlier_cut_aside(self, genesis: Genesis) -> bool:
         """Begin a new ledger if the run continues the training of the present one, and return whether it does."""
         with contextlib.suppress(LedgerError):

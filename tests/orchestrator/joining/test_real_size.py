@@ -23,7 +23,7 @@ from orchestrator.doctor.machine import check_memory, check_processor
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.joining import cards, minimums
 from orchestrator.joining.account import own_account
-from orchestrator.run.cluster.machines import Machine, spread_holders
+from orchestrator.run.cluster.machines import Machine, spread
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.public.service import DoorService
 from sharding.plan.memory import DRIVER
@@ -185,7 +185,7 @@ def test_a_holder_reserves_its_threads_and_its_memory_and_gets_a_machine_that_ha
     holder = participant_spec(config, "", 1, 1)
     assert holder.needs.bundles() == [{"CPU": holder.local.threads, "memory": participant_memory(holder).machine.total}]
     machines = [Machine("", 64, 0, 64, 0, "small", 4 * GIB), Machine("", 8, 0, 8, 0, "large", 64 * GIB)]
-    assert spread_holders([(1, holder.needs)] * 2, machines, []) == ["large"] * 2
+    assert spread([(1, holder.needs)] * 2, machines, []) == ["large"] * 2
 
 
 def test_a_contributor_hears_for_which_uplink_her_traffic_is_estimated():

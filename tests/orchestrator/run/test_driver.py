@@ -95,6 +95,8 @@ class Scene:
             get_runtime_context=lambda: types.SimpleNamespace(gcs_address="127.0.0.1:1"),
         ))  # fmt: skip
         monkeypatch.setattr(site_ending, "ray", driver.ray)
+        monkeypatch.setattr(launcher, "ray", driver.ray)
+        monkeypatch.setattr(driver, "is_supervised", lambda *_, **__: False)
         monkeypatch.setattr(driver, "connect_driver", lambda *_, **__: None)
         monkeypatch.setattr(driver, "collect_before_start", lambda *_: None)
         monkeypatch.setattr(choice, "may_keep_on_nodes", lambda config: False)
@@ -107,7 +109,7 @@ class Scene:
     def _monitor(self, *_: object, **options: object) -> object:
         return types.SimpleNamespace(wait_for_end=self.results.pop(0), has_ended=self.has_stopped, all_have_left=False)
 
-    def _launch(self, config: RunConfig, report: object, show_phase: object, started: list[Any], *_: object) -> None:
+    def _launch(self, config: RunConfig, report: object, show_phase: object, started: list[Any], *_, **__) -> None:
         self.launched.append(config)
         self.participants.append(Participant())
         started.append(self.participants[-1])
@@ -208,7 +210,7 @@ def test_a_signal_takes_one_of_several_sites_away_and_ends_a_run_of_one(scene, e
 
 
 def test_a_signal_during_the_launch_of_one_site_does_not_end_the_run(scene, monkeypatch):
-    def terminate_launch(*arguments):
+    def terminate_launch(*arguments, **options):
         scene._launch(*arguments)
         raise TerminatedError
 
@@ -328,7 +330,7 @@ def test_after_ctrl_c_at_one_of_several_sites_only_an_answer_stops_the_run(scene
 def test_a_run_that_is_being_launched_cannot_continue_without_its_driver(
     scene: Scene, exits: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupt(*arguments: Any) -> None:
+    def interrupt(*arguments, **options):
         scene._launch(*arguments)
         raise KeyboardInterrupt
 
@@ -339,13 +341,12 @@ def test_a_run_that_is_being_launched_cannot_continue_without_its_driver(
 
 @pytest.mark.parametrize(("deaths", "code"), [(2, 0), (3, 1)])
 def test_a_launch_in_which_a_process_dies_is_repeated_and_in_the_end_names_it(scene, monkeypatch, deaths, code):
-    def dying(*arguments):
+    def dying(*arguments, **options):
         scene._launch(*arguments)
         if len(scene.launched) <= deaths:
             launcher.answers(["amber-bear"], ["call"], "starting 1 participant", lambda text: None)
 
-    fake = types.SimpleNamespace(wait=lambda calls, **_: (calls, []), get=raises(ray.exceptions.ActorDiedError()))
-    monkeypatch.setattr(launcher, "ray", fake)
+    launcher.ray.get = raises(ray.exceptions.ActorDiedError())
     monkeypatch.setattr(driver, "launch", dying)
     scene.results = [lambda: "finished"]
     found, totals = scene.run()

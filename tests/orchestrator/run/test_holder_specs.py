@@ -9,7 +9,7 @@ import pytest
 from actors.interface.shard_needs import ShardNeeds
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.cluster.machines import Machine, spread_holders
+from orchestrator.run.cluster.machines import Machine, spread
 from orchestrator.run.participants.invitations import invited_specs, read_invitation, write_invitation
 from orchestrator.run.participants.specs import initial_specs
 
@@ -42,4 +42,4 @@ def test_the_holders_of_a_stage_get_different_machines_while_those_have_room() -
     needs = ShardNeeds(cpus=1)
     cluster = [Machine(name, cpus, 0, cpus, 0, name) for name, cpus in (("head", 0), ("large", 3), ("small", 2))]
     holders = [(stage, needs) for stage in (0, 0, 1, 1, 2)]
-    assert spread_holders(holders, cluster, [("small", needs)]) == ["large", "small", "large", "large", ""]
+    assert spread(holders, cluster, [("small", needs)]) == ["large", "small", "large", "large", ""]

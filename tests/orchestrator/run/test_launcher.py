@@ -28,7 +28,7 @@ def test_a_machine_without_the_invitation_is_reported() -> None:
 
 def test_a_newcomer_has_the_fault_schedule(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """It may lead the step of a fault, and it may be the one that reports all faults after the driver was killed."""
-    monkeypatch.setattr(launcher, "_create_actor", lambda spec, node: None)
+    monkeypatch.setattr(launcher, "create_participant", lambda spec: launcher.LaunchedParticipant(spec, None))
     monkeypatch.setattr(launcher, "reserved_nodes", lambda *_: contextlib.nullcontext(["node"]))
     config = load(None, ["run_id=a", "faults=[kill leader at step 5]", "layout.max_model_share=1.0"])
     report = ReportOpener(config, "simulate", str(tmp_path))

@@ -108,6 +108,8 @@ DIED = PollAnswer("died")
 """Stands for the error of a process that died."""
 MACHINE_DIED = PollAnswer("machine died")
 """Stands for the error of an answer that was lost with its machine."""
+NODE_DIED = PollAnswer("node died")
+"""Stands for the error of an actor that Ray cannot start again."""
 
 
 @pytest.fixture
@@ -124,6 +126,8 @@ def watch(monkeypatch: pytest.MonkeyPatch) -> Watch:
         answer = call[0](call[1])
         if answer is DIED:
             raise ray.exceptions.RayActorError
+        if answer is NODE_DIED:
+            raise ray.exceptions.ActorUnschedulableError("its node is gone")
         if answer is MACHINE_DIED:
             raise ray.exceptions.ObjectLostError("", None, "")
         return answer
@@ -178,7 +182,7 @@ def test_a_commit_that_no_participant_can_report_is_skipped(
     assert COMMIT_GAP_S <= skipped_at[0] < COMMIT_GAP_S + 1
 
 
-@pytest.mark.parametrize("death", [DIED, MACHINE_DIED])
+@pytest.mark.parametrize("death", [DIED, MACHINE_DIED, NODE_DIED])
 def test_a_silent_and_a_dead_participant_are_lost_once_and_the_run_continues(watch: Watch, death: PollAnswer) -> None:
     def training(now: float, step: int) -> PollAnswer:
         return answered("finished" if now > 3 * LOST_AFTER_S else "training", RECORDS[step:])

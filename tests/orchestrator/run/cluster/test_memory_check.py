@@ -11,7 +11,7 @@ import pytest
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.shards.memory_fit import FreeMemory, participant_memory, shortage, stage_capacity
 from orchestrator.config.loading import load
-from orchestrator.run.cluster.machines import Machine, room_for, spread_holders
+from orchestrator.run.cluster.machines import Machine, room_for, spread
 from orchestrator.run.cluster.memory_check import GIB, TooLittleMemoryError, check_memory, with_memory_shares
 from orchestrator.run.cluster.shard_resources import choose_resources
 from orchestrator.run.participants.specs import initial_specs
@@ -126,7 +126,7 @@ def test_each_run_config_fits_its_machines(path: Path) -> None:
         free[name] = dataclasses.replace(one, free_cpus=one.free_cpus - used[0], free_gpus=one.free_gpus - used[1])
         places.append(name)
     placed = [(name, spec.needs) for name, spec in zip(places, group, strict=True)]
-    places += spread_holders([(spec.stage.index, spec.needs) for spec in holders], list(free.values()), placed)
+    places += spread([(spec.stage.index, spec.needs) for spec in holders], list(free.values()), placed)
     check_memory([*group, *holders], places, {name: memory for name, (_, memory) in machines.items()})
 
 

@@ -24,9 +24,9 @@ class Cluster:
         monkeypatch.setattr(module, "remove_placement_group", self.groups.remove)
         monkeypatch.setattr(module, "machines", lambda: [Machine("gpu-1", 8.0, 4.0, 8.0, 0.0)])
 
-    def _create(self, bundles: list[dict[str, float]], strategy: str) -> types.SimpleNamespace:
+    def _create(self, bundles: list[dict[str, float]], strategy: str, bundle_label_selector) -> types.SimpleNamespace:
         assert strategy == "STRICT_PACK"
-        group = types.SimpleNamespace(number=len(self.groups), bundles=bundles)
+        group = types.SimpleNamespace(number=len(self.groups), bundles=bundles, labels=bundle_label_selector)
         group.wait = lambda seconds: self._wait(group, seconds)
         self.groups.append(group)
         return group
@@ -67,3 +67,11 @@ def test_room_is_reserved_for_each_participants_own_devices(monkeypatch: pytest.
     with reserved_nodes([NEEDS, large], 60.0, cluster.phases.append):
         assert [len(group.bundles) for group in cluster.groups] == [1, 4]
     assert "for 1 of 2 participants. Each needs 4 GPUs and 4 CPUs on one machine." in cluster.phases[0]
+
+
+def test_replicas_of_a_stage_get_different_nodes(monkeypatch):
+    cluster = Cluster(monkeypatch)
+    cluster.now = 100.0
+    monkeypatch.setattr(module, "machines", lambda: [Machine(name, 8, 2, 8, 2, name) for name in "abc"])
+    with reserved_nodes([NEEDS] * 4, 60.0, cluster.phases.append, stages=[0, 0, 1, 1], avoid={"c"}) as nodes:
+        assert nodes == ["a", "b", "a", "b"]

@@ -1,0 +1,13 @@
+"""What the participants of a Ray cluster and their driver have to agree on when a node goes."""
+
+from __future__ import annotations
+
+LEASE_S = 10.0
+"""A participant takes part in steps only for this long after Ray's head has last counted its node as alive.
+
+A node that Ray has declared dead may only be cut off. After this time it certainly does nothing, so the driver can go
+on without it. With less, a busy head pauses the training; with more, a run without a quorum recovers later."""
+SHORTEST_NOTICE_S = 30.0
+"""What a warning without a deadline is taken to leave: the notice of Google Cloud, Azure and Kubernetes."""
+RESTART = "it saves its state, to go on with other nodes"
+"""The reason of a stop after which the driver starts the run again."""

@@ -1,0 +1,80 @@
+"""What a run reports when the nodes of its Ray cluster come and go."""
+
+from __future__ import annotations
+
+from actors.run_events.base import RunEvent, Severity, event
+
+
+@event("node", Severity.INFO)
+class NodeEnding(RunEvent):
+    """A participant is warned that its node will go."""
+
+    warned: str
+    why: str
+    notice_s: int
+    template = "{warned} has {notice_s} s to hand over its work: {why}"
+
+
+@event("node", Severity.WARNING)
+class NodeLost(RunEvent):
+    """Ray has declared a node dead, on which the run had participants."""
+
+    node: str
+    participants: tuple[str, ...]
+    template = "Ray has declared node {node} dead, and with it {participants}"
+
+
+@event("lost", Severity.WARNING)
+class ParticipantFailed(RunEvent):
+    """A participant has ended with an error. The run goes on if it has other replicas."""
+
+    failed: str
+    reason: str
+    template = "{failed} has failed: {reason}"
+
+
+@event("node", Severity.INFO)
+class NodeTaken(RunEvent):
+    """The driver starts a further participant."""
+
+    newcomer: str
+    node: str
+    template = "starting {newcomer} on node {node}"
+
+
+@event("room", Severity.INFO)
+class RunningSmaller(RunEvent):
+    """The run has fewer participants than it wants, and the cluster has no room for more."""
+
+    participants: int
+    wanted: int
+    needs: str
+    template = (
+        "the Ray cluster has room for {participants} of {wanted} participants, and the run grows when it has more. "
+        "Each needs {needs} on one node"
+    )
+
+
+@event("node", Severity.INFO)
+class GoingOnWithout(RunEvent):
+    """Half of the voters are lost, and the driver has signed their removal."""
+
+    participants: tuple[str, ...]
+    template = "the run goes on without {participants}"
+
+
+@event("restart", Severity.WARNING)
+class RunRestarted(RunEvent):
+    """The participants cannot continue by themselves, so the driver starts the run again."""
+
+    why: str
+    commit: int
+    """The commit from which it continues."""
+    steps_lost: int
+
+    @property
+    def sentence(self) -> str:
+        start = f"the checkpoint of step {self.commit}" if self.commit else "its beginning"
+        steps = "1 step is" if self.steps_lost == 1 else f"{self.steps_lost} steps are"
+        cost = f"{steps} trained again" if self.steps_lost else "no step is lost"
+        return f"{self.why}. The run starts again from {start}; {cost}"

@@ -1,0 +1,145 @@
+"""Decides where a run starts further participants, and how many it asks the autoscaler for. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+
+from actors.interface.status import RunPhase
+from actors.run_events.nodes import NodeLost, ParticipantFailed
+from orchestrator.run.elastic.observation import Action, Dismiss, NodeState, Observation, ParticipantState, Start
+from sharding.config import LayoutConfig
+
+ABSENT_S = 8.0
+"""A participant that is silent for this long gets a replacement, before Ray has judged its node. With less, one whose
+process only restarts gets one too."""
+SETTLE_S = 5.0
+"""A newcomer reserves its own room when it has started. Until Ray shows that, its node seems to have more room."""
+AFTER_NOTICE_S = 20.0
+"""A node gets no newcomer for this long after the end that it was warned of. Ray needs the time to notice that end."""
+
+# How long a node gets no newcomer after one has failed there. The time doubles with each further failure.
+FIRST_BACKOFF_S = 15.0
+MAX_BACKOFF_S = 1800.0
+
+
+class Growth:
+    """Follows a run through all its launches. A stage has no work for more replicas than a step has `microbatches`."""
+
+    def __init__(self, layout: LayoutConfig, microbatches: int) -> None:
+        self._stages = layout.stages
+        self._workers = layout.stages * max(layout.replicas, min(layout.max_replicas, microbatches))
+        self._spares = layout.stages * layout.spares
+        self.lacking = 0
+        """The participants for which the cluster has no room."""
+        self._avoided_until: dict[str, float] = {}
+        self._failures = Counter[str]()
+        """The participants that have failed on each node."""
+        self._node_names: dict[str, str] = {}
+        self._going: set[str] = set()
+        """The participants whose end is accounted for."""
+        self._started_at: dict[str, float] = {}
+        """When each node has last had a participant that was starting."""
+
+    @property
+    def wanted(self) -> int:
+        """The number of participants that the run wants."""
+        return self._workers + self._spares
+
+    @property
+    def replicas(self) -> int:
+        """The replicas that the run wants for each stage."""
+        return self._workers // self._stages
+
+    @property
+    def avoided(self) -> frozenset[str]:
+        """The nodes that get no participant for now."""
+        return frozenset(self._avoided_until)
+
+    def launched(self) -> None:
+        """The run has new participants, which may have the names of earlier ones."""
+        self._going.clear()
+
+    def room(self, now: float, nodes: Mapping[str, NodeState]) -> dict[str, int]:
+        """Return for each node that may get participants how many fit."""
+        self._avoided_until = {node: until for node, until in self._avoided_until.items() if until > now}
+        return {node: state.room for node, state in nodes.items() if state.room and node not in self._avoided_until}
+
+    def note(self, now: float, seen: Observation) -> Iterator[Action]:
+        """Take note of who has gone or will go, and yield what the user should know."""
+        lost: dict[str, list[str]] = {}
+        for one in seen.participants:
+            if one.name in self._going:
+                continue
+            if one.notice_s is not None:
+                self._avoided_until[one.node] = now + one.notice_s + AFTER_NOTICE_S
+            elif one.phase == RunPhase.LEFT:  # a user has sent it away
+                self._workers = max(self._stages, self._workers - (not one.is_spare))
+                self._spares = max(0, self._spares - one.is_spare)
+            elif one.phase in (RunPhase.STOPPED, RunPhase.FINISHED):
+                pass
+            elif one.node not in seen.nodes:
+                lost.setdefault(one.node, []).append(one.name)
+            elif one.phase == RunPhase.FAILED:
+                yield ParticipantFailed(one.name, one.end_reason)
+                self.failed_on(now, one.node)
+            elif one.is_dead and not one.is_member:
+                self.failed_on(now, one.node)
+            elif not one.is_dead:
+                continue
+            self._going.add(one.name)
+        for node, names in lost.items():
+            yield NodeLost(self._node_names.get(node, node), tuple(names))
+        used = {one.node for one in seen.participants}
+        self._node_names = {node: name for node, name in self._node_names.items() if node in used}
+        self._node_names |= {node: seen.nodes[node].name for node in used & seen.nodes.keys()}
+
+    def failed_on(self, now: float, node: str) -> None:
+        """A participant could not start or work on a node, perhaps because of that node."""
+        if self._avoided_until.get(node, -math.inf) <= now:  # several on one node fail together
+            self._avoided_until[node] = now + min(MAX_BACKOFF_S, FIRST_BACKOFF_S * 2 ** min(self._failures[node], 16))
+            self._failures[node] += 1
+
+    def handle(self, now: float, seen: Observation, starting: Mapping[Start, Sequence[str]]) -> Iterator[Action]:
+        """Yield the participants to start or dismiss. `starting`: the starts under way, with their names."""
+        counted = self._going.union(*starting.values())
+        staying = [one for one in seen.participants if one.name not in counted]
+        present = [one for one in staying if one.silent_s < ABSENT_S]
+        workers = [one for one in present if not one.is_spare]
+        lacking_workers = self._workers - len(workers) - sum(start.workers for start in starting)
+        lacking_spares = self._spares - (len(present) - len(workers)) - sum(start.spares for start in starting)
+        yield from self._dismiss_surplus(workers, self._workers)
+        yield from self._dismiss_surplus([one for one in present if one.is_spare], self._spares)
+
+        self._started_at = {node: at for node, at in self._started_at.items() if now - at < SETTLE_S}
+        self._started_at |= {start.node: now for start in starting}
+        # Ray frees the room of a participant that restarts, and it needs that room again.
+        in_doubt = {one.node for one in staying if one.silent_s} | self._started_at.keys()
+        room = {node: count for node, count in self.room(now, seen.nodes).items() if node not in in_doubt}
+        load = Counter(one.node for one in staying)
+        for_workers = _spread(lacking_workers, room, load)
+        for_spares = _spread(lacking_spares, room, load)
+        self.lacking = max(0, lacking_workers) + max(0, lacking_spares) - for_workers.total() - for_spares.total()
+        for node in sorted(for_workers | for_spares):
+            self._started_at[node] = now
+            yield Start(node, for_workers[node], for_spares[node])
+
+    def _dismiss_surplus(self, participants: Sequence[ParticipantState], wanted: int) -> Iterator[Action]:
+        """A silent participant has returned after it was replaced. The newest of the largest stage makes way."""
+        if len(participants) > wanted and all(one.is_member and not one.silent_s for one in participants):
+            sizes = Counter(one.stage for one in participants)
+            surplus = max(reversed(participants), key=lambda one: sizes[one.stage])
+            self._going.add(surplus.name)
+            yield Dismiss(surplus.name)
+
+
+def _spread(count: int, room: dict[str, int], load: Counter[str]) -> Counter[str]:
+    """Return node -> newcomers, which are taken off `room` and added to `load`. The fewer share a node, the better."""
+    chosen = Counter[str]()
+    for _ in range(min(count, sum(room.values()))):
+        node = min((node for node, left in room.items() if left), key=load.__getitem__)
+        room[node] -= 1
+        load[node] += 1
+        chosen[node] += 1
+    return chosen

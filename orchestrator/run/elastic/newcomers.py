@@ -1,0 +1,104 @@
+"""Starts participants on chosen nodes, in threads, so that the driver goes on watching the run."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import queue
+import threading
+from collections.abc import Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+from actors.interface.errors import reason
+from actors.run_events.base import RunEvent
+from actors.run_events.driver import NewcomerFailed, NewcomerStarted
+from actors.run_events.nodes import NodeTaken
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.cluster.machines import NoRoomError, reserved_on
+from orchestrator.run.elastic.observation import Start
+from orchestrator.run.participants.launcher import (
+    LaunchedParticipant,
+    create_participant,
+    newcomer_spec,
+    start_newcomer,
+)
+from orchestrator.run.participants.report import ReportOpener
+
+
+class Newcomers:
+    """The starts of one launch of a run.
+
+    Args:
+        config: of the run.
+        report: opens the run's report, for newcomers.
+        started: the driver's participants. A newcomer is appended once its actor exists.
+    """
+
+    def __init__(self, config: RunConfig, report: ReportOpener, started: list[LaunchedParticipant]) -> None:
+        self._config = config
+        self._report = report
+        self._started = started
+        self._numbers = itertools.count(1)
+        self._under_way: dict[Start, list[str]] = {}
+        """Each start, with the names of its participants."""
+        self._news: queue.SimpleQueue[tuple[RunEvent, str]] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        """Held while an actor is created, so that none is created after `close`."""
+        self._is_closed = False
+
+    @property
+    def under_way(self) -> dict[Start, list[str]]:
+        """The starts that have not ended, with the names of their participants."""
+        return dict(self._under_way)
+
+    def news(self) -> Iterator[tuple[RunEvent, str]]:
+        """Yield what has happened since the last call, with the node."""
+        while not self._news.empty():
+            yield self._news.get()
+
+    def start(self, start: Start, node_name: str, taken: Collection[str], guides: list[LaunchedParticipant]) -> None:
+        """Begin a start. Its participants get none of the `taken` names, and find the mesh through `guides`."""
+        specs = (newcomer_spec(self._config, self._report, number) for number in self._numbers)
+        unused = itertools.islice((spec for spec in specs if spec.name not in taken), start.workers + start.spares)
+        chosen = [
+            replace(spec, spare=place >= start.workers, is_supervised=True, node=start.node)
+            for place, spec in enumerate(unused)
+        ]
+        self._under_way[start] = [spec.name for spec in chosen]
+
+        def run() -> None:
+            # Without room, another job was faster. The next look at the cluster shows that.
+            with contextlib.suppress(NoRoomError), reserved_on([start.node] * len(chosen), [s.needs for s in chosen]):
+                with self._lock:
+                    created = [] if self._is_closed else list(map(create_participant, chosen))
+                    self._started.extend(created)
+                with ThreadPoolExecutor(len(chosen)) as pool:
+                    for newcomer in created:
+                        self._news.put((NodeTaken(newcomer.spec.name, node_name), start.node))
+                        pool.submit(self._connect, newcomer, guides)
+
+        def run_to_end() -> None:
+            try:
+                run()
+            except Exception as error:  # the run continues without them, whatever went wrong
+                self._news.put((NewcomerFailed(", ".join(self._under_way[start]), reason(error)), start.node))
+            finally:
+                del self._under_way[start]
+
+        threading.Thread(target=run_to_end, name="newcomers", daemon=True).start()
+
+    def _connect(self, newcomer: LaunchedParticipant, guides: list[LaunchedParticipant]) -> None:
+        spec = newcomer.spec
+        try:
+            start_newcomer(self._config, newcomer, guides)
+        except Exception as error:  # as above
+            self._news.put((NewcomerFailed(spec.name, reason(error)), spec.node))
+            newcomer.kill()
+        else:
+            self._news.put((NewcomerStarted(spec.name), spec.node))
+
+    def close(self) -> None:
+        """Create no further actor. Those that exist are in the driver's list, and end with the others."""
+        with self._lock:
+            self._is_closed = True

@@ -1,0 +1,232 @@
+"""Decides how a run goes on when it has lost more than its participants can repair. Pure.
+
+    one voter of two is silent ───────────────────────> remove it
+    half of the voters are dead ──their leases end────> remove them
+    more than half are dead ──────the others save─────┐
+    a stage's last replica is warned ──it saves───────┼──all leases end──> restart from the newest checkpoint
+    a stage's last replica is dead ───────────────────┘
+
+A node that Ray has declared dead may only be cut off, so none of this may let two groups train. Half of the voters are
+no quorum, so whatever was decided has a vote among the others. One voter can even be removed while it lives, since each
+quorum with it overlaps each one without it, as in Raft's changes of a single server. More than half may have trained on
+by themselves. So the run then gets a new timeline and new participants, once the old ones have lost their leases.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+from actors.interface.node_loss import LEASE_S, RESTART
+from actors.interface.spec import ParticipantSpec, step_setup
+from actors.interface.status import MeshStatus, RunPhase, VoteStatus
+from actors.run_events.nodes import GoingOnWithout
+from actors.steps.durability.last_save import last_save_s
+from orchestrator.run.elastic.observation import (
+    Action,
+    Fail,
+    Forget,
+    Kill,
+    Observation,
+    ParticipantState,
+    RemoveVoters,
+    Restart,
+    StopForRestart,
+)
+from sharding.train_config import LostStagePolicy
+
+FENCE_S = 1.1 * LEASE_S
+"""After a participant's death, the time until its lease has certainly ended. Its clock may be a little slower."""
+SILENT_S = 0.5
+"""One of two voters is not waited for once it owes the driver an answer for this long, and its peer has lost it."""
+HUNG_S = 120.0
+"""A participant that is silent for this long is ended, although Ray counts its node as alive."""
+STOP_S = 20.0
+"""The same once the run is being stopped for a restart."""
+REPEAT_S = 2.0
+"""The time after which an order is sent again. A voter refuses a removal until it has noticed the loss itself."""
+ENDED = (RunPhase.FINISHED, RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED)
+
+# How long a run may be paused after a death, while its participants load or fetch their state.
+STUCK_S = 180.0
+STUCK_BYTES_PER_S = 10e6
+
+
+class Recovery:
+    """Follows one launch of a run. `spec` is that of any participant. `handle` is called several times a second."""
+
+    def __init__(self, spec: ParticipantSpec) -> None:
+        setup = step_setup(spec)
+        self._stages = spec.layout.stages
+        self._stuck_s = STUCK_S + max(setup.stage_bytes) / STUCK_BYTES_PER_S
+        self._save_s = last_save_s(setup.min_timeout_s, setup.stage_bytes) + STOP_S
+        self._may_lose_stage = spec.train.on_stage_lost != LostStagePolicy.STOP
+        self.why_restarting = ""
+        """Empty unless the run is being stopped for a restart."""
+        self.may_grow = False
+        """Whether the run is under way, and so can take newcomers."""
+        self._holders: dict[str, int] = {}
+        """Name -> stage, of the participants that have had that stage's state. They may have it on their disks."""
+        self._dead_since: dict[str, float] = {}
+        """When each was first seen to be gone for good. Minus infinity if it has said itself that it has ended."""
+        self._failure = ""
+        """That of the last holder that has failed."""
+        self._view = -1
+        """The newest view that any participant has reported."""
+        self._first_commit: int | None = None
+        self._has_seen_step = False
+        """Until then, an earlier driver may have signed a removal whose side goes on without being seen."""
+        self._removal: RemoveVoters | None = None
+        self._sent_at = -math.inf
+        self._paused_since = math.inf
+        self._saves = False
+        """Whether the stop for a restart still waits for a checkpoint."""
+        self._stop_ends_by = math.inf
+        self._guests: frozenset[int] = frozenset()
+        """The stages that members with tickets serve. This driver has not started those."""
+        self._have_guests_quorum = False
+        """If so, they may go on unseen, since they need no lease. The driver then never restarts the run."""
+
+    def handle(self, now: float, seen: Observation) -> Iterator[Action]:
+        """Yield what is due."""
+        self._note(now, seen)
+        self.may_grow = False
+        living = [one for one in seen.participants if one.name not in self._dead_since]
+        reasons = {one.end_reason for one in seen.participants if one.phase != RunPhase.FAILED} - {""}
+        if any(one.phase == RunPhase.FINISHED for one in seen.participants) or reasons - {RESTART}:
+            self.why_restarting = ""
+            return
+        if RESTART in reasons and not self.why_restarting:
+            self._stop(now, "The last replica of a stage has had to give up its node", save=True)
+        if not self.why_restarting:
+            yield from self._keep_going(now, seen, living)
+        if self.why_restarting:
+            yield from self._finish_stop(now, living)
+        self.may_grow = self._view > 0 and bool(living) and not self.why_restarting
+
+    def _keep_going(self, now: float, seen: Observation, living: Sequence[ParticipantState]) -> Iterator[Action]:
+        if living:  # otherwise the driver has to see how the last ones have ended
+            yield from (Forget(one.name) for one in seen.participants if self._is_fenced(now, one.name))
+        yield from (Kill(one.name) for one in living if one.silent_s > HUNG_S)
+        if lost := self._lost_stages():
+            yield from self._without_stages(now, lost)
+        elif self._view <= 0 and self._dead_since:  # the first decision needs every founder
+            self._stop(now, "A participant was lost before the first step", save=False)
+        elif seen.status is not None and seen.status.committed_view >= self._view > 0:
+            yield from self._restore_quorum(now, seen.status, living)
+
+    def _note(self, now: float, seen: Observation) -> None:
+        for one in seen.participants:
+            if one.name in self._dead_since:
+                continue
+            is_founder = one.stage >= 0 and one.view <= 0
+            if one.is_member or (is_founder and self._view <= 0):
+                self._holders[one.name] = one.stage
+            elif self._holders.get(one.name, one.stage) != one.stage >= 0:  # it has moved, and fetches another stage
+                del self._holders[one.name]
+            if one.phase in ENDED or one.is_dead or one.node not in seen.nodes:
+                self._dead_since[one.name] = -math.inf if one.phase in ENDED else now
+                if self._holders.pop(one.name, None) is not None:
+                    self._failure = one.end_reason if one.phase == RunPhase.FAILED else ""
+        self._view = max([self._view, *(one.view for one in seen.participants)])
+        if (status := seen.status) is not None and status.committed_view > 0:
+            if self._first_commit is None:
+                self._first_commit = status.commit
+            self._has_seen_step |= status.commit > self._first_commit
+            has_lost = any(vote.lost for vote in status.votes) or bool(self._dead_since)
+            is_paused = has_lost and (status.phase == RunPhase.PAUSED or _lacks_quorum(status))
+            self._paused_since = min(self._paused_since, now) if is_paused else math.inf
+            self._note_members(now, status, {one.name for one in seen.participants})
+
+    def _note_members(self, now: float, status: MeshStatus, own: set[str]) -> None:
+        members = (*status.votes, *status.non_voters)
+        for member in members:
+            if member.lost and not member.is_guest and member.name not in own:  # it has died under an earlier driver
+                self._dead_since.setdefault(member.name, now)
+        guests = {member.name for member in members if member.is_guest and not member.lost}
+        self._guests = frozenset(one.stage for one in status.participants if one.name in guests)
+        self._have_guests_quorum = sum(vote.is_guest for vote in status.votes) >= status.quorum
+
+    def _is_fenced(self, now: float, name: str) -> bool:
+        return now - self._dead_since.get(name, math.inf) >= FENCE_S
+
+    def _lost_stages(self) -> list[int]:
+        held = {*self._holders.values(), *self._guests}
+        return [stage for stage in range(self._stages) if stage not in held]
+
+    def _without_stages(self, now: float, lost: Sequence[int]) -> Iterator[Action]:
+        stages = ", ".join(map(str, lost))
+        if self._failure:  # its successor would meet the same error
+            yield Fail(self._failure)
+        elif self._may_lose_stage:
+            self._stop(now, f"No replica of stage {stages} is left", save=False)
+        else:
+            yield Fail(f"all replicas of stage {stages} are lost, and train.on_stage_lost=stop ends the run")
+
+    def _restore_quorum(self, now: float, status: MeshStatus, living: Sequence[ParticipantState]) -> Iterator[Action]:
+        if now - self._paused_since > self._stuck_s and self._dead_since:
+            self._stop(now, "The remaining participants cannot continue", save=True)
+        if self.why_restarting or not _lacks_quorum(status):
+            return
+        lost = [vote for vote in status.votes if vote.lost]
+        dead = [vote for vote in lost if vote.name in self._dead_since]
+        may_remove = self._may_remove(status, lost)
+        if may_remove and len(lost) == 1 and self._is_dispensable(lost[0].name, status.observer, living):
+            yield from self._remove(now, status, lost)
+        elif may_remove and dead == lost:
+            if all(self._is_fenced(now, vote.name) for vote in dead):
+                others = [member for member in status.non_voters if member.name in self._dead_since]
+                yield from self._remove(now, status, [*dead, *others])
+        elif len(status.votes) - len(dead) < status.quorum and (len(dead) >= status.quorum or dead == lost):
+            self._stop(now, f"{len(dead)} of {len(status.votes)} participants are lost at once", save=True)
+
+    def _may_remove(self, status: MeshStatus, lost: Sequence[VoteStatus]) -> bool:
+        """Whether the lost voters are no quorum, and no other removal can be at work."""
+        if len(lost) >= status.quorum or status.has_removed_voters or not self._has_seen_step:
+            return False
+        earlier = self._removal
+        if earlier is None or earlier.view != status.committed_view:
+            return True
+        return {vote.peer_id for vote in lost} == earlier.voters.keys() & {vote.peer_id for vote in status.votes}
+
+    def _is_dispensable(self, name: str, observer: str, living: Sequence[ParticipantState]) -> bool:
+        """Whether a voter on another node is silent, and the run could train without it."""
+        by_name = {one.name: one for one in living}
+        if name not in by_name or observer not in by_name:
+            return name in self._dead_since
+        silent = by_name[name]
+        others = {stage for holder, stage in self._holders.items() if holder != name}
+        return silent.silent_s >= SILENT_S and silent.node != by_name[observer].node and len(others) == self._stages
+
+    def _remove(self, now: float, status: MeshStatus, members: Sequence[VoteStatus]) -> Iterator[Action]:
+        removal = RemoveVoters(status.committed_view, {member.peer_id: member.generation for member in members})
+        if removal != self._removal:
+            yield GoingOnWithout(tuple(member.name for member in members))
+        elif now - self._sent_at < REPEAT_S:
+            return
+        self._removal = removal
+        self._sent_at = now
+        yield removal
+
+    def _stop(self, now: float, why: str, *, save: bool) -> None:
+        if not self._have_guests_quorum:
+            self.why_restarting = why
+            self._saves = save
+            self._stop_ends_by = now + (self._save_s if save else STOP_S)
+
+    def _finish_stop(self, now: float, living: Sequence[ParticipantState]) -> Iterator[Action]:
+        """Wait for the members that save. Then end the rest, and wait for the leases of those that do not answer."""
+        savers = [one for one in living if self._saves and one.is_member and one.silent_s < STOP_S]
+        if not savers:
+            self._saves = False
+            self._stop_ends_by = min(self._stop_ends_by, now + STOP_S)
+        yield from (Kill(one.name) for one in living if now > self._stop_ends_by or one.silent_s >= STOP_S)
+        if living and now - self._sent_at >= REPEAT_S:  # a process that restarts forgets that it was asked
+            self._sent_at = now
+            yield StopForRestart(tuple(one.name for one in savers or living), self._saves)
+        if not living and all(self._is_fenced(now, name) for name in self._dead_since):
+            yield Restart(self.why_restarting)
+
+
+def _lacks_quorum(status: MeshStatus) -> bool:
+    return sum(not vote.lost for vote in status.votes) < status.quorum

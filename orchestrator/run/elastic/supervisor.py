@@ -1,0 +1,224 @@
+"""Shows `Recovery` and `Growth` the Ray cluster and the driver's participants, and carries out what they decide."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Sequence
+
+import ray
+
+from actors.interface.node_loss import RESTART
+from actors.interface.status import MeshStatus
+from actors.participant.storage.state_dir import owner_folder
+from actors.run_events.base import RunEvent
+from actors.run_events.driver import NewcomerFailed
+from actors.run_events.nodes import RunningSmaller
+from actors.transport.security.identity import Owner
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.cluster.machines import Machine, describe, machines
+from orchestrator.run.control.run_connection import RunConnection
+from orchestrator.run.elastic.demand import Demand
+from orchestrator.run.elastic.growth import Growth
+from orchestrator.run.elastic.newcomers import Newcomers
+from orchestrator.run.elastic.observation import (
+    Action,
+    Dismiss,
+    Fail,
+    Forget,
+    Kill,
+    NodeState,
+    Observation,
+    ParticipantState,
+    RemoveVoters,
+    Restart,
+    Start,
+    StopForRestart,
+)
+from orchestrator.run.elastic.recovery import Recovery
+from orchestrator.run.elastic.restart import with_replicas
+from orchestrator.run.ending.errors import RestartNeededError, RunFailedError, StopRequestedError
+from orchestrator.run.monitoring.monitor import PolledParticipant
+from orchestrator.run.participants.launcher import LaunchedParticipant, end_participants
+from orchestrator.run.participants.report import ReportOpener
+from orchestrator.run.participants.specs import participant_spec
+from orchestrator.run.participants.voter_removal import send_removal
+from orchestrator.telemetry.telemetry import Telemetry
+
+NODES_INTERVAL_S = 1.0
+"""The time between two looks at Ray's nodes."""
+SMALLER_S = 3.0
+"""A lack of room is reported when it has lasted this long."""
+
+
+def is_supervised(config: RunConfig, *, has_own_cluster: bool) -> bool:
+    """Whether a run's driver replaces and adds participants.
+
+    Several sites and open runs have others who decide on that, and a simulation's schedule has to be all that happens.
+    """
+    is_plain = config.site.starts_all and config.site.trains and not config.layout.reserved_stages
+    can_change = not has_own_cluster or config.grows
+    return is_plain and can_change and not (config.faults or config.churn)
+
+
+class Supervisor:
+    """Keeps a run at the size that it wants. The driver calls `begin` after each launch, and its monitor calls `poll`.
+
+    Args:
+        config: of the run, with the resources of each shard.
+        telemetry: is told what happens.
+        started: the driver's participants. The supervisor appends newcomers, and removes those that are gone.
+    """
+
+    def __init__(self, config: RunConfig, telemetry: Telemetry, started: list[LaunchedParticipant]) -> None:
+        layout = config.layout
+        self._telemetry = telemetry
+        self._started = started
+        self._stages = layout.stages
+        self._needs = participant_spec(config, "", None, 0).needs
+        self._growth = Growth(layout, config.train.num_microbatches)
+        self._demand = Demand(self._needs)
+        self._machines: list[Machine] = []
+        self._looked_at = 0.0
+        self._lacking = (0, 0.0)
+        """The participants without room, and since when."""
+        self._told_lacking = 0
+        self._newcomers: Newcomers | None = None
+
+    def begin(self, config: RunConfig, report: ReportOpener, *, has_attached: bool) -> None:
+        """The participants of a launch are in the driver's list."""
+        self._config = config
+        self._newcomers = Newcomers(config, report, self._started)
+        self._recovery = Recovery(self._started[0].spec)
+        self._growth.launched()
+        self._looked_at = 0.0
+        self._status: MeshStatus | None = None
+        if has_attached:  # whoever has not answered counts as dead, so it must be
+            known = {participant.spec.name for participant in self._started}
+            for name, actor in RunConnection(config.run_id, "", "").actors().items():
+                if name not in known:
+                    ray.kill(actor, no_restart=True)
+
+    def poll(self, polled: Sequence[PolledParticipant], status: MeshStatus | None) -> bool:
+        """Act on the newest answers, and on a status if one has just come. Return whether the run is to be restarted.
+
+        Raises RestartNeededError once that is safe, and RunFailedError.
+        """
+        assert self._newcomers is not None
+        now = time.monotonic()
+        if not self._looked_at and any(one.answer is None and one.phase != "lost" for one in polled):
+            return False  # after attaching, nothing is known of them yet
+        if now - self._looked_at >= NODES_INTERVAL_S:
+            self._looked_at = now
+            self._machines = machines()
+        self._status = status or self._status
+        seen = Observation(self._nodes(), [_state(one, now) for one in polled], status)
+        for event, node in self._newcomers.news():
+            self._telemetry.report(event)
+            if isinstance(event, NewcomerFailed):
+                self._growth.failed_on(now, node)
+        for action in [*self._growth.note(now, seen), *self._recovery.handle(now, seen)]:
+            self._carry_out(action, polled)
+        if self._recovery.may_grow:
+            for action in self._growth.handle(now, seen, self._newcomers.under_way):
+                self._carry_out(action, polled)
+            self._demand.set(self._growth.lacking, seen.nodes)
+            self._tell_of_room(now)
+        return bool(self._recovery.why_restarting)
+
+    def _nodes(self) -> dict[str, NodeState]:
+        return {one.node_id: NodeState(_name(one), one.room_for(self._needs)) for one in self._machines}
+
+    def _tell_of_room(self, now: float) -> None:
+        lacking = self._growth.lacking
+        if lacking != self._lacking[0]:
+            self._lacking = (lacking, now)
+        elif lacking != self._told_lacking and now - self._lacking[1] >= SMALLER_S:
+            self._told_lacking = lacking
+            if lacking:
+                wanted = self._growth.wanted
+                self._telemetry.report(RunningSmaller(wanted - lacking, wanted, str(self._needs)))
+
+    def _carry_out(self, action: Action, polled: Sequence[PolledParticipant]) -> None:
+        assert self._newcomers is not None
+        by_name = {one.launched.spec.name: one.launched for one in polled}
+        answering = [one.launched for one in polled if one.is_answering and one.phase in ("training", "paused")]
+        match action:
+            case RunEvent():
+                self._telemetry.report(action)
+            case Start(node):
+                # A name must be new to the mesh, and an earlier driver may have given out the same ones.
+                taken = {*by_name, *(one.name for one in (self._status.participants if self._status else ()))}
+                self._newcomers.start(action, self._nodes()[node].name, taken, answering)
+            case Dismiss(name):
+                by_name[name].actor.leave.remote("a participant that it has replaced is back")
+            case Kill(name):
+                by_name[name].kill()
+            case Forget(name):
+                self._started.remove(by_name[name])
+                threading.Thread(target=end_participants, args=([by_name[name]],), daemon=True).start()
+            case RemoveVoters(view, voters):
+                run_id = self._config.run_id
+                send_removal(Owner.load(owner_folder(run_id)), run_id, view, voters, [one.actor for one in answering])
+            case StopForRestart(names, save):
+                self._newcomers.close()
+                for name in names:
+                    by_name[name].actor.stop.remote(RESTART, save=save)
+            case Restart(why):
+                self._newcomers.close()
+                raise RestartNeededError(why)
+            case Fail(why):
+                raise RunFailedError(why)
+
+    def wait_for_room(self, config: RunConfig) -> tuple[RunConfig, frozenset[str]]:
+        """Wait until each stage can have a participant, for as long as that takes. The run's state is safe meanwhile.
+
+        Return the config with the replicas that fit, and the nodes to avoid. Raises StopRequestedError.
+        """
+        while True:
+            time.sleep(NODES_INTERVAL_S)  # at first, Ray takes back the room of the participants that have ended
+            if self._telemetry.stop_requested:
+                raise StopRequestedError
+            self._machines = machines()
+            nodes = self._nodes()
+            room = sum(self._growth.room(time.monotonic(), nodes).values())
+            if room >= self._stages:
+                self._demand.clear()
+                most = self._growth.replicas
+                return with_replicas(config, min(room // self._stages, most), most), self._growth.avoided
+            self._demand.set(self._growth.wanted - room, nodes)
+            self._telemetry.phase(
+                f"waiting for room for {self._stages - room} of {self._stages} participants, one for each stage. "
+                f"Each needs {self._needs} on one machine. Free: {describe(self._machines)}"
+            )
+
+    def close(self) -> None:
+        """Start no further participant, and ask for no further node."""
+        if self._newcomers is not None:
+            self._newcomers.close()
+        with contextlib.suppress(ray.exceptions.RayError):
+            self._demand.clear()
+
+
+def _name(machine: Machine) -> str:
+    """Several nodes may share a host, and the dashboard shows the beginning of each id."""
+    return f"{machine.node_id[:6]} ({machine.name})"
+
+
+def _state(polled: PolledParticipant, now: float) -> ParticipantState:
+    spec = polled.launched.spec
+    answer = polled.answer
+    return ParticipantState(
+        spec.name,
+        spec.node,
+        phase="starting" if answer is None else answer.phase,
+        stage=spec.stage.index if answer is None or answer.stage < 0 else answer.stage,
+        is_member=answer is not None and answer.is_member,
+        view=-1 if answer is None else answer.view,
+        is_spare=spec.spare,
+        silent_s=0.0 if polled.owes_since is None else now - polled.owes_since,
+        is_dead=polled.is_dead,
+        notice_s=polled.notice_s,
+        end_reason=polled.end_reason,
+    )

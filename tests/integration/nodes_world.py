@@ -1,0 +1,404 @@
+"""A run on a Ray cluster whose nodes come and go, in virtual time.
+
+    python -m tests.integration.nodes_world [--seeds N] [--first K] [--jobs J]
+
+The participants are whole runtimes, and the driver's decisions are those of `Recovery` and `Growth`. Only Ray is
+simulated. Each launch of the run is a `RuntimeWorld`, which checks that a slot has one decision, and that each loss is
+the reference's. This world adds what holds between launches:
+
+- A launch commits nothing after the driver has begun the next one.
+- Nothing that the driver has seen is lost to a warning.
+- The run finishes once the cluster has calmed down.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import random
+import sys
+import tempfile
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from functools import cache
+
+from actors.interface.node_loss import LEASE_S, RESTART
+from actors.participant.node_warning import leave_in_time
+from actors.run_events.base import RunEvent
+from actors.steps.consensus.membership_messages import RemoveVoters as SignedRemoval
+from actors.steps.consensus.membership_messages import removal_text
+from checkpoint.catalog import newest_good
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.errors import NoCheckpointError
+from checkpoint.storage.store import Store
+from orchestrator.run.elastic import observation as do
+from orchestrator.run.elastic.growth import Growth
+from orchestrator.run.elastic.observation import NodeState, Observation, ParticipantState
+from orchestrator.run.elastic.recovery import Recovery
+from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec, reference
+from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.simulation.seeds import parser, run_seeds
+from orchestrator.simulation.trace import Trace
+from orchestrator.simulation.world import DOWN
+
+TICK_S = 0.25
+WITHOUT_HEAD_S = 60.0
+"""After this time without its head, Ray ends a node."""
+SETTLE_S = 2500.0
+
+
+@dataclass
+class Node:
+    slots: int
+    verdict_s: float
+    """The time for which Ray's head has to miss it, before it declares it dead."""
+    is_off: bool = False
+    is_dead: bool = False
+    """By the head's word."""
+    frozen_until: float = 0.0
+    cut_until: float = 0.0
+    """Until then it does not reach the head."""
+    seen_at: float = 0.0
+    ends_at: float = math.inf
+    """The deadline of its drain."""
+
+
+@dataclass
+class Started:
+    """The driver's side of a participant."""
+
+    state: ParticipantState
+    home: object
+    answered_at: float
+    is_warned: bool = False
+    is_killed: bool = False
+
+
+@dataclass(frozen=True)
+class Happening:
+    at: float
+    kind: str
+    """`add`, `kill`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh` or `kill-process`."""
+    nodes: tuple[int, ...] = ()
+    seconds: float = 0.0
+
+
+@dataclass
+class Outcome:
+    restarts: list[tuple[str, int]] = field(default_factory=list)
+    """Why, and how many steps that the driver had seen were lost."""
+    events: list[RunEvent] = field(default_factory=list)
+    members: list[int] = field(default_factory=list)
+    """The stage of each participant at the end."""
+
+
+@cache
+def _reference(stages, steps):
+    spec = base_spec(stages, 1, steps=steps)
+    return reference(spec, CountingTokens(spec))
+
+
+class NodesWorld:
+    def __init__(self, seed, folder, stages, replicas, max_replicas=0, slots=1, steps=40, nodes=0):
+        self.seed = seed
+        self.rng = random.Random(seed)
+        self.slots = slots
+        spec = base_spec(stages, replicas, steps=steps)
+        self.spec = replace(
+            spec,
+            layout=replace(spec.layout, max_replicas=max_replicas),
+            mesh=replace(spec.mesh, profile="lan"),
+            checkpoint=CheckpointConfig(url=str(folder), interval=5),
+            is_supervised=True,
+        )
+        self.growth = Growth(self.spec.layout, self.spec.train.num_microbatches)
+        self.outcome = Outcome()
+        self.now = 0.0
+        self.nodes = []
+        self.world = None
+        self.started = {}
+        self.starting = {}
+        self.reached = 0
+        """The newest commit that the driver has seen."""
+        self._names = (f"new{number}" for number in itertools.count())
+        for _ in range(nodes or math.ceil(stages * replicas / slots)):
+            self.happen(Happening(0.0, "add"))
+        self._launch(replicas)
+
+    # Ray
+
+    def _reaches_head(self, node):
+        return not (node.is_off or node.is_dead) and self.now >= max(node.frozen_until, node.cut_until)
+
+    def _on(self, numbers):
+        return [one for one in self.started.values() if int(one.state.node) in numbers]
+
+    def happen(self, what):
+        alive = [number for number, node in enumerate(self.nodes) if not node.is_off]
+        numbers = {alive[index % len(alive)] for index in what.nodes} if alive else set()
+        homes = [one.home for one in self._on(numbers)]
+        if what.kind == "add":
+            self.nodes.append(Node(self.slots, self.rng.uniform(10.0, 45.0), seen_at=self.now))
+        for node in (self.nodes[number] for number in numbers):
+            if what.kind == "kill":
+                node.is_off = True
+            elif what.kind == "drain":
+                node.ends_at = min(node.ends_at, self.now + what.seconds)
+            elif what.kind == "freeze":
+                node.frozen_until = max(node.frozen_until, self.now + what.seconds)
+            elif what.kind in ("cut", "cut-head"):
+                node.cut_until = max(node.cut_until, self.now + what.seconds)
+        if (world := self.world) is None or not homes:
+            return
+        if what.kind == "freeze":
+            for home in homes:
+                world.pause(home, what.seconds)
+        elif what.kind == "kill-process" and homes[0].up:
+            world.crash(homes[0])
+            world.kernel.after(what.seconds, world.restart, homes[0])
+        elif what.kind in ("cut", "cut-mesh"):
+            peers = [home.peer for home in homes]
+            cut = world.network.partition(peers, [peer for peer in world.homes if peer not in peers])
+            world.changed()
+            world.kernel.after(what.seconds, lambda: (world.network.heal(cut), world.changed()))
+
+    def _run_ray(self):
+        for node in self.nodes:
+            if self._reaches_head(node):
+                node.seen_at = self.now
+            node.is_dead |= self.now - node.seen_at > node.verdict_s
+            returned_s = self.now - max(node.frozen_until, node.cut_until)
+            gives_up = self.now >= node.frozen_until + 2.0 and self.now - node.seen_at > WITHOUT_HEAD_S
+            # A node that returns goes on for a moment, until it hears that it is dead.
+            node.is_off |= self.now >= node.ends_at or gives_up or (node.is_dead and returned_s > 3.0)
+        for one in self.started.values():
+            node = self.nodes[int(one.state.node)]
+            home = one.home
+            if node.is_off or (one.is_killed and self._reaches_head(node)):
+                self.world.crash(home, machine=node.is_off)
+                home.gone = True
+            elif home.runtime is not None and home.up and self._reaches_head(node):
+                if not one.is_killed:
+                    home.runtime.renew_lease(self.world.now + LEASE_S)
+                if node.ends_at < math.inf and not one.is_warned:
+                    one.is_warned = True
+                    one.state = replace(one.state, notice_s=node.ends_at - self.now)
+                    home.loop.start(leave_in_time(home.runtime, node.ends_at - self.now, "it is drained"))
+            if not self._reaches_head(node):
+                self.world.liveness.disturbed_at = self.world.now
+
+    def _node_states(self):
+        used = Counter(one.state.node for one in self.started.values() if one.home.condition not in DOWN)
+        used.update({start.node: len(names) for start, (_, names) in self.starting.items()})
+        return {
+            str(number): NodeState(str(number), 0 if node.ends_at < math.inf else node.slots - used[str(number)])
+            for number, node in enumerate(self.nodes)
+            if not node.is_dead
+        }
+
+    # The driver
+
+    def _launch(self, replicas):
+        layout = replace(self.spec.layout, replicas=replicas)
+        room = self.growth.room(self.now, self._node_states())
+        places = [node for slot in range(self.slots) for node, count in room.items() if slot < count]
+        training = _reference(layout.stages, self.spec.train.steps)
+        seed = self.seed + 1_000_000 * len(self.outcome.restarts)
+        spec = replace(self.spec, layout=layout)
+        self.world = RuntimeWorld(seed, [replicas] * layout.stages, spec, trace=Trace(), training=training)
+        self.world.may_end = True
+        self.growth.launched()
+        self.recovery = Recovery(spec)
+        for home, node in zip(self.world.homes.values(), places, strict=False):
+            state = ParticipantState(home.name, node, stage=home.spec.stage.index)
+            self.started[home.name] = Started(state, home, self.now)
+
+    def _answers(self, one):
+        is_there = one.home.up and one.home.runtime is not None and not one.is_killed
+        return is_there and self._reaches_head(self.nodes[int(one.state.node)])
+
+    def _observe(self):
+        watched = [one for one in self.started.values() if one.answered_at > -math.inf]
+        for one in watched:
+            if self._answers(one):
+                one.answered_at = self.now
+                runtime = one.home.runtime
+                answer = runtime.log.news(runtime.protocol, sys.maxsize, 0, sys.maxsize, sys.maxsize)
+                is_stopping = runtime.protocol is not None and runtime.protocol.context.peers.stopping
+                one.state = replace(
+                    one.state,
+                    phase=answer.phase,
+                    stage=one.state.stage if answer.stage < 0 else answer.stage,
+                    is_member=answer.is_member,
+                    view=answer.view,
+                    end_reason=answer.failure or (RESTART if is_stopping else one.state.end_reason),
+                )
+                self.reached = max([self.reached, *(record.commit for record in list(runtime.log.records)[-1:])])
+            has_ended = one.home.gone and self._reaches_head(self.nodes[int(one.state.node)])
+            one.state = replace(one.state, silent_s=self.now - one.answered_at, is_dead=one.is_killed or has_ended)
+        present = [one for one in watched if self._answers(one) and one.state.phase not in ("left", "failed")]
+        observer = max(present, key=lambda one: (one.state.is_member, one.state.view), default=None)
+        status = observer.home.runtime.status() if observer is not None and self.now % 1 == 0 else None
+        return Observation(self._node_states(), [one.state for one in watched], status)
+
+    def _supervise(self):
+        seen = self._observe()
+        actions = [*self.growth.note(self.now, seen), *self.recovery.handle(self.now, seen)]
+        if self.recovery.may_grow:
+            actions += self.growth.handle(self.now, seen, {start: names for start, (_, names) in self.starting.items()})
+        for action in actions:
+            self.world.trace.add(self.world.now, "driver", action)
+            self._carry_out(action)
+        for start, (due, names) in list(self.starting.items()):
+            if self.now >= due:
+                del self.starting[start]
+                is_possible = self._reaches_head(self.nodes[int(start.node)]) and self.recovery.may_grow
+                for name in names if is_possible else ():
+                    self.started[name] = Started(ParticipantState(name, start.node), self.world.arrive(name), self.now)
+
+    def _tell(self, name, method, *arguments, **options):
+        one = self.started[name]
+        if self._answers(one):
+            runtime = one.home.runtime
+            one.home.inside(lambda: getattr(runtime, method)(*arguments, **options))
+
+    def _carry_out(self, action):
+        match action:
+            case do.Start(workers=count):
+                self.starting[action] = (
+                    self.now + self.rng.uniform(1.0, 8.0),
+                    list(itertools.islice(self._names, count)),
+                )
+            case do.Dismiss(name):
+                self._tell(name, "leave", "it is one too many")
+            case do.Kill(name):
+                self.started[name].is_killed = True
+            case do.Forget(name):
+                self.started[name].is_killed = True
+                self.started[name].answered_at = -math.inf
+            case do.RemoveVoters(view, voters):
+                text = removal_text(self.spec.run_id, view, dict(voters))
+                signature = self.world.crypto(self.world._secrets, "").sign(text).hex()
+                self.world.invariants.removed |= frozenset(voters)
+                for name in self.started:
+                    self._tell(name, "remove_voters", SignedRemoval(view, dict(voters), signature))
+            case do.StopForRestart(names, save):
+                for name in names:
+                    self._tell(name, "stop", RESTART, save=save)
+            case do.Restart(why):
+                self._end_launch(why)
+            case do.Fail(why):
+                raise self.world.violation(f"the run has failed: {why}")
+            case _:
+                self.outcome.events.append(action)
+
+    def _end_launch(self, why):
+        """Choose the next checkpoint, and let the old participants go on for as long as Ray would."""
+        world = self.world
+        settings = self.spec.checkpoint
+        newest = world.invariants.decisions[max(world.invariants.decisions)] if world.invariants.decisions else None
+        timeline = settings.first_timeline + 1 + (len(newest.rollbacks) if newest else 0)
+        settings = replace(settings, first_timeline=timeline)
+        with contextlib.suppress(NoCheckpointError):
+            saved = newest_good(Store.open(settings.url))[0].id
+            settings = replace(
+                settings, resume=settings.url, resume_timeline=saved.timeline, resume_commit=saved.commit
+            )
+        self.spec = replace(self.spec, checkpoint=settings)
+        self.outcome.restarts.append((why, max(0, self.reached - settings.first_commit)))
+        self.reached = settings.first_commit
+        decided = len(world.invariants.decisions)
+        world.network.heal_all()
+        world.changed()
+        world.run(WITHOUT_HEAD_S)
+        if len(world.invariants.decisions) > decided:
+            raise world.violation("the run has forked: its old participants go on after the restart")
+        world.close()
+        self.world = None
+        self.started = {}
+        self.starting = {}
+
+    # Time
+
+    @property
+    def has_finished(self):
+        is_saved = self.spec.checkpoint.first_commit == self.spec.train.steps
+        return is_saved or any(one.state.phase == "finished" for one in self.started.values())
+
+    def tick(self):
+        self.now += TICK_S
+        if self.world is not None:
+            self._run_ray()
+            self.world.run(TICK_S)
+            self._supervise()
+            return
+        self._run_ray()
+        replicas = sum(self.growth.room(self.now, self._node_states()).values()) // self.spec.layout.stages
+        if replicas:
+            self._launch(min(replicas, self.growth.replicas))
+
+    def play(self, happenings):
+        """Return the outcome. The seconds of `happenings` count from the first step."""
+        try:
+            while self.reached < 1:
+                self.tick()
+            began = self.now
+            waiting = sorted(happenings, key=lambda what: what.at)
+            while not self.has_finished:
+                while waiting and began + waiting[0].at <= self.now:
+                    self.happen(waiting.pop(0))
+                self.tick()
+                if self.now > SETTLE_S:
+                    what = f"the run is stuck at commit {self.reached}: {[one.state for one in self.started.values()]}"
+                    raise self.world.violation(what) if self.world else AssertionError(f"seed {self.seed}: {what}")
+            members = [one for one in self.started.values() if self._answers(one) and one.state.is_member]
+            self.outcome.members = sorted(one.state.stage for one in members)
+            return self.outcome
+        finally:
+            if self.world is not None:
+                self.world.close()
+
+
+LAYOUTS = (
+    (1, 1, 3, 1),
+    (1, 2, 0, 1),
+    (1, 3, 0, 1),
+    (1, 4, 0, 2),
+    (2, 1, 0, 1),
+    (2, 2, 0, 1),
+    (2, 1, 3, 2),
+    (2, 3, 0, 3),
+)
+"""Stages, replicas, `max_replicas`, and the participants that fit on a node."""
+KINDS = (*["kill"] * 3, *["add"] * 3, *["cut"] * 3, "drain", "drain", "freeze", "cut-head", "cut-mesh", "kill-process")
+FAULTS_S = 100.0
+
+
+def drawn(rng, kinds, nodes):
+    """Up to eight happenings. Then come enough nodes, so that the run can finish."""
+    happenings = []
+    for _ in range(rng.randint(2, 8)):
+        kind = rng.choice(kinds)
+        seconds = rng.choice([30.0, 120.0] if kind == "drain" else [3.0, 8.0, 20.0, 50.0, 100.0])
+        victims = tuple(rng.randrange(100) for _ in range(rng.choice([1, 1, 2, 3])))
+        happenings.append(Happening(rng.uniform(0.0, FAULTS_S), kind, victims, seconds))
+    return happenings + [Happening(FAULTS_S + rng.uniform(1.0, 60.0), "add") for _ in range(nodes)]
+
+
+def one(seed):
+    """Run the world of a seed. Every fifth has only warnings. Returns what was reached, or raises."""
+    rng = random.Random(f"nodes {seed}")
+    stages, replicas, most, slots = rng.choice(LAYOUTS)
+    is_warned = seed % 5 == 0
+    happenings = drawn(rng, ("drain", "drain", "add") if is_warned else KINDS, stages)
+    with tempfile.TemporaryDirectory() as folder:
+        outcome = NodesWorld(seed, folder, stages, replicas, most, slots).play(happenings)
+    if is_warned and any(lost for _, lost in outcome.restarts):
+        raise AssertionError(f"seed {seed}: steps are lost after a warning: {outcome.restarts}")
+    reached = {f"restart: {why.translate(str.maketrans('123456789', 'N' * 9))}" for why, _ in outcome.restarts}
+    return Counter({*reached, *(type(event).__name__ for event in outcome.events)})
+
+
+if __name__ == "__main__":
+    sys.exit(run_seeds(one, parser(__doc__, 100).parse_args()))

@@ -1,0 +1,69 @@
+"""A driver keeps its run training while Ray's nodes come and go, in virtual time. See `nodes_world.py`."""
+
+from __future__ import annotations
+
+import pytest
+
+from orchestrator.run.elastic import recovery
+from orchestrator.simulation.trace import Violation
+from tests.effort import by_effort
+from tests.integration import nodes_world
+from tests.integration.nodes_world import Happening, NodesWorld
+
+pytestmark = pytest.mark.slow
+
+
+def names(outcome):
+    return [type(event).__name__ for event in outcome.events]
+
+
+@pytest.mark.parametrize("seed", sorted({62, *range(by_effort(quick=2, usual=10, long=200))}))
+def test_drawn_events_never_fork_a_run_and_it_finishes(seed):
+    nodes_world.one(seed)
+
+
+def test_newcomers_fill_all_stages_up_to_the_limit(tmp_path):
+    outcome = NodesWorld(1, tmp_path, 2, 1, max_replicas=2).play([Happening(at, "add") for at in (1, 2, 3, 4)])
+    assert (outcome.members, outcome.restarts) == ([0, 0, 1, 1], [])
+
+
+def test_one_of_two_replicas_goes_on_before_ray_has_noticed_the_death(tmp_path):
+    outcome = NodesWorld(2, tmp_path, 1, 2).play([Happening(5, "kill", (0,)), Happening(6, "add")])
+    assert names(outcome) == ["GoingOnWithout", "NodeLost"]
+    assert (outcome.members, outcome.restarts) == ([0, 0], [])
+
+
+def test_the_loss_of_a_node_with_half_of_the_voters_needs_no_restart(tmp_path):
+    outcome = NodesWorld(3, tmp_path, 2, 2, slots=2).play([Happening(5, "kill", (0,))])
+    assert names(outcome) == ["NodeLost", "GoingOnWithout"]
+    assert (outcome.members, outcome.restarts) == ([0, 1], [])
+
+
+def test_a_replaced_participant_that_returns_is_one_too_many(tmp_path):
+    world = NodesWorld(4, tmp_path, 1, 3, steps=90, nodes=4)
+    world.nodes[0].verdict_s = 60.0
+    outcome = world.play([Happening(2, "freeze", (0,), 25.0)])
+    assert (outcome.members, outcome.restarts) == ([0, 0, 0], [])
+    assert len(world.started) == 4
+
+
+def test_a_cut_off_majority_stops_before_the_rest_goes_on(tmp_path):
+    world = NodesWorld(5, tmp_path, 1, 3, steps=80)
+    [(why, _)] = world.play([Happening(3, "cut", (0, 1), 500.0)]).restarts
+    assert why == "2 of 3 participants are lost at once"
+
+
+def test_without_leases_that_majority_forks_the_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(nodes_world, "LEASE_S", 10 * recovery.FENCE_S)
+    with pytest.raises(Violation, match="has forked"):
+        NodesWorld(5, tmp_path, 1, 3, steps=200).play([Happening(3, "cut", (0, 1), 500.0)])
+
+
+def test_a_drained_only_replica_hands_its_stage_to_a_new_node(tmp_path):
+    outcome = NodesWorld(6, tmp_path, 2, 1).play([Happening(5, "drain", (1,), 120.0), Happening(10, "add")])
+    assert (outcome.members, outcome.restarts) == ([0, 1], [])
+
+
+def test_without_room_a_drained_stage_is_saved_and_the_run_goes_on_smaller(tmp_path):
+    outcome = NodesWorld(7, tmp_path, 1, 2, nodes=2).play([Happening(3, "drain", (0, 1), 30.0), Happening(90, "add")])
+    assert (outcome.members, [lost for _, lost in outcome.restarts]) == ([0], [0])

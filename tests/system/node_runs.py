@@ -1,0 +1,107 @@
+"""A `tessera train` on a Ray cluster of several nodes, which a test lets come and go."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.system.conftest import HANGS_S, ROOT, SMALL, committed_steps, wait_for
+from tests.system.fork_server import FORKED
+
+RUN = "nodes"
+TRAINING = [
+    *SMALL,
+    "train.validate_every=0",
+    "codec.name=dense",
+    "optimizer.name=sgd",
+    "optimizer.lr=0.05",
+    "optimizer.schedule=constant",
+    "optimizer.warmup_steps=0",
+]
+"""Its losses do not depend on `train.steps`, so a test can stop the run when it has seen enough."""
+PACE = ["emulate.allow=true", "emulate.tokens_per_s=300", "train.steps=100000", "ray.cpus_per_shard=1"]
+
+
+class NodeRun:
+    """With `project`, it is a Ray job from that folder."""
+
+    def __init__(self, cluster, output, *settings, project=None):
+        self.output = output
+        self._environment = environment = cluster.environment
+        self._address = cluster.address
+        self._is_job = project is not None
+        self._log = output.parent / "train.log"
+        where = [f"telemetry.output={output}", f"run_id={RUN}", "checkpoint.keep_model=true"]
+        command = [sys.executable, "-m", "orchestrator", "train", *TRAINING, *PACE, *where, *settings]
+        if project is None:
+            command.append(f"ray.address={cluster.address}")
+        else:
+            ray = Path(sys.executable).with_name("ray")
+            command = [ray, "job", "submit", "--address", cluster.url, "--working-dir", project, "--", *command]
+        with self._log.open("w") as log:
+            self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log, text=True)
+
+    @property
+    def text(self):
+        return self._log.read_text()
+
+    @property
+    def steps(self):
+        """The journal's lines, also those that a restart has given up."""
+        return committed_steps(self.output, RUN)
+
+    def events(self, name):
+        lines = (self.output / RUN / "events.jsonl").read_text().split("\n")[:-1]
+        return [event["data"] for event in map(json.loads, lines) if event["name"] == name]
+
+    def wait(self, condition, what):
+        wait_for(condition, what, of=self.process)
+
+    def trains_with(self, participants, *, without=()):
+        """Wait for two further steps in which this many participants have worked, and return their names."""
+        begin = len(self.steps)
+
+        def workers(step):
+            return {name for name, work in step["counted"].items() if work}
+
+        def has_trained():
+            found = [workers(step) for step in self.steps[begin:]][-2:]
+            return [len(names) for names in found if names.isdisjoint(without)] == [participants] * 2
+
+        self.wait(has_trained, f"steps with {participants} participants")
+        return workers(self.steps[-1])
+
+    def tessera(self, *arguments):
+        command = [*FORKED, "-m", "orchestrator", *map(str, arguments)]
+        done = subprocess.run(command, env=self._environment, cwd=ROOT, capture_output=True, text=True, timeout=HANGS_S)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def stop_and_compare(self):
+        """Stop the run, check its losses against the reference and its signed records, and return its report."""
+        self.tessera("stop", RUN, "--address", self._address)
+        assert self.process.wait(HANGS_S) == (0 if self._is_job else 130)
+        report = json.loads((self.output / RUN / "report.json").read_text())
+        steps = report["steps"]
+        assert [step["step"] for step in steps] == list(range(len(steps)))
+        self.tessera("reference", *TRAINING, f"train.steps={len(steps)}", f"telemetry.output={self.output}", "run_id=x")
+        reference = json.loads((self.output / "x-reference" / "report.json").read_text())
+        assert [step["loss"] for step in steps] == pytest.approx([one["loss"] for one in reference["steps"]], rel=1e-5)
+        self.tessera("verify", self.output / RUN)
+        return report
+
+
+@contextlib.contextmanager
+def node_run(cluster, output, *settings, project=None):
+    run = NodeRun(cluster, output, *settings, project=project)
+    try:
+        yield run
+    finally:
+        run.process.kill()
+        run.process.wait()
+        sys.stdout.write(run.text)

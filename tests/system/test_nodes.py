@@ -1,0 +1,115 @@
+"""A run keeps training while the nodes of its Ray cluster come and go. Each loss equals the reference's."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import yaml
+
+from benchmarks.testbed.nodes import ray_nodes
+from tests.system.conftest import ROOT
+from tests.system.node_runs import node_run
+
+pytestmark = pytest.mark.system
+
+
+def test_a_run_grows_from_one_replica_to_three_on_the_nodes_of_its_choice(tmp_path):
+    settings = ["layout.stages=1", "layout.replicas=1", "layout.max_replicas=3", "ray.label_selector={pool: train}"]
+    with ray_nodes(tmp_path / "cluster") as cluster:
+        other = cluster.add(labels={"pool": "serve"})
+        with node_run(cluster, tmp_path / "out", *settings) as run:
+            run.wait(lambda: "waiting for room" in run.text, "the wait for a node")
+            cluster.add(labels={"pool": "train"})
+            first = run.trains_with(1)
+            for _ in range(2):
+                cluster.add(labels={"pool": "train"})
+            assert first < run.trains_with(3)
+            assert not any(other.id.startswith(event["node"][:6]) for event in run.events("NodeTaken"))
+            assert run.stop_and_compare()["totals"]["steps_lost"] == 0
+            assert not run.events("RunRestarted")
+
+
+def test_replicas_go_on_when_nodes_die_one_by_one_and_a_new_node_is_taken(tmp_path):
+    with ray_nodes(tmp_path / "cluster") as cluster:
+        nodes = [cluster.add() for _ in range(3)]
+        with node_run(cluster, tmp_path / "out", "layout.stages=1", "layout.replicas=3") as run:
+            run.trains_with(3)
+            nodes[0].kill()
+            run.trains_with(2)
+            nodes[1].kill()  # half of the voters
+            survivor = run.trains_with(1)
+            cluster.add()
+            assert survivor < run.trains_with(2)
+            run.wait(lambda: len(run.events("NodeLost")) == 2, "Ray's word that both nodes are dead")
+            run.trains_with(2)
+            assert run.stop_and_compare()["totals"]["steps_lost"] == 0
+            assert not run.events("RunRestarted")
+            assert "the Ray cluster has room for 2 of 3 participants" in run.text
+
+
+def test_the_last_replica_saves_the_run_when_two_of_three_die_at_once(tmp_path):
+    with ray_nodes(tmp_path / "cluster") as cluster:
+        nodes = [cluster.add() for _ in range(3)]
+        with node_run(cluster, tmp_path / "out", "layout.stages=1", "layout.replicas=3") as run:
+            run.trains_with(3)
+            for end in ("freeze", "kill"):
+                for node in nodes[:2]:
+                    getattr(node, end)()
+            run.trains_with(1)
+            [restart] = run.events("RunRestarted")
+            assert restart["commit"] >= 2
+            assert restart["steps_lost"] <= 1, "the two may have committed a step that the third has not heard of"
+            run.stop_and_compare()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mount namespaces need root")
+def test_a_lost_stage_returns_to_its_checkpoint_on_a_new_node_without_a_shared_folder(tmp_path):
+    output = tmp_path / "out"
+    with ray_nodes(tmp_path / "cluster", private=[output]) as cluster:
+        nodes = [cluster.add() for _ in range(2)]
+        with node_run(cluster, output, "layout.stages=2", "layout.replicas=1", "checkpoint.interval=5") as run:
+            run.wait(lambda: any(output.glob("models/*/t*/manifest.json")), "a checkpoint")
+            nodes[1].kill()
+            run.wait(lambda: "waiting for room for 1 of 2 participants" in run.text, "the wait for a node")
+            cluster.add()
+            run.trains_with(2)
+            [restart] = run.events("RunRestarted")
+            assert restart["commit"] >= 5
+            assert run.stop_and_compare()["totals"]["steps_lost"] == restart["steps_lost"]
+
+
+def test_a_warning_loses_no_step_of_an_only_replica_with_two_ranks(tmp_path):
+    settings = ["layout.stages=1", "layout.replicas=1", "local.tensor_parallel=2"]
+    with ray_nodes(tmp_path / "cluster") as cluster:
+        first = cluster.add(cpus=2)
+        with node_run(cluster, tmp_path / "out", *settings) as run:
+            drained = run.trains_with(1)
+            second = cluster.add(cpus=2)
+            first.drain(deadline_s=600)
+            run.trains_with(1, without=drained)
+            assert not run.events("RunRestarted"), "the successor has fetched the state"
+            first.kill()
+
+            second.terminate()  # now the cluster has no room for a successor
+            run.wait(lambda: not second.is_running, "the end of the node")
+            cluster.add(cpus=2)
+            run.trains_with(1)
+            assert [restart["steps_lost"] for restart in run.events("RunRestarted")] == [0]
+            assert run.stop_and_compare()["totals"]["steps_lost"] == 0
+            assert len({step["step"] for step in run.steps}) == len(run.steps)
+
+
+def test_rays_autoscaler_starts_the_nodes_that_a_job_asks_for(tmp_path):
+    autoscaling = yaml.safe_load((ROOT / "cluster_configs/local.yaml").read_text())
+    variables = {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "run.yaml").write_text("layout: {stages: 1, replicas: 1, max_replicas: 2}\n")
+    with (
+        ray_nodes(tmp_path / "cluster", dashboard=True, variables=variables, autoscaling=autoscaling) as cluster,
+        node_run(cluster, tmp_path / "out", "--config=run.yaml", project=project) as run,
+    ):
+        run.trains_with(2)
+        assert len(run.events("NodeTaken")) == 1
+        run.stop_and_compare()
