@@ -3,6 +3,7 @@
 scripts/bench pipeline [--json PATH] [--repeats N] [section.key=value ...] [--only CONTENDER ...]
 scripts/bench membership [--nodes N] [--kill K] [--simulate] [--json PATH] [--repeats N]
 scripts/bench elastic [--steps N] [--json PATH], or with --grid, --partitions, --kills MINUTES, --memory FAILURES
+scripts/bench nodes [--only PART ...] [--folder FOLDER] [--stored] [--plot FILE] [--repeats N] [--json PATH]
 scripts/bench scale [--participants N ...] [--steps N] [--json PATH]
 scripts/bench checkpoint [--json PATH]
 scripts/bench state [--only saves|passes] [--tree FOLDER] [--repeats N] [--json PATH]
@@ -66,6 +67,7 @@ from benchmarks.labs import command as labs
 from benchmarks.large import command as large
 from benchmarks.links import command as links
 from benchmarks.membership import processes
+from benchmarks.nodes import command as nodes
 from benchmarks.open import command as open_run
 from benchmarks.pipeline import command as pipeline
 from benchmarks.plan import command as plan
@@ -84,6 +86,7 @@ BENCHMARKS = {
     "pipeline": pipeline,
     "membership": processes,
     "elastic": elastic,
+    "nodes": nodes,
     "scale": scale,
     "checkpoint": checkpoint,
     "state": state,

@@ -148,7 +148,7 @@ class Node:
 
 
 class RayNodes:
-    """A head without CPUs, and the nodes that have joined it. `ray_nodes` makes one."""
+    """A head, and the nodes that have joined it. `ray_nodes` makes one."""
 
     head: Node
 
@@ -229,15 +229,15 @@ class RayNodes:
         """Send SIGKILL to all processes of the head, which include the drivers of jobs."""
         self.head.kill()
 
-    def start_head(self) -> None:
+    def start_head(self, cpus: int = 0) -> None:
         """Start a head with the address and the disk of the last one.
 
         It begins a new cluster, which the old nodes cannot join. They are killed; `add(disk_of=...)` brings them back.
         """
         self.close()
-        options = ["--head", f"--port={self._port}", "--num-cpus=0", "--num-gpus=0", f"--temp-dir={self._temp / 'ray'}"]
+        options = ["--head", f"--port={self._port}", f"--num-cpus={cpus}", "--num-gpus=0"]
         options += [f"--include-dashboard={str(self._dashboard).lower()}", f"--dashboard-port={self._dashboard_port}"]
-        options += [f"--ray-client-server-port={self._client_port}"]
+        options += [f"--ray-client-server-port={self._client_port}", f"--temp-dir={self._temp / 'ray'}"]
         if self._autoscaling is not None:
             self._folder.mkdir(parents=True, exist_ok=True)
             provider = {**self._autoscaling["provider"], "gcs_address": self.address}
@@ -290,6 +290,7 @@ def ray_nodes(
     private: Sequence[str | Path] = (),
     variables: Mapping[str, str] | None = None,
     autoscaling: Mapping[str, Any] | None = None,
+    head_cpus: int = 0,
 ) -> Iterator[RayNodes]:
     """Start a head. All nodes end with the block, and also if this process is killed.
 
@@ -300,6 +301,7 @@ def ray_nodes(
             root, or else user namespaces and no fork server.
         variables: further environment variables of all nodes, such as Ray's settings.
         autoscaling: a cluster file with Ray's fake provider. It needs `dashboard`, and RAY_FAKE_CLUSTER in `variables`.
+        head_cpus: the CPUs that the head offers.
     """
     folder = Path(folder).resolve()
     paths = [Path(path).resolve() for path in private]
@@ -309,7 +311,7 @@ def ray_nodes(
     temp = Path(make_private_folder())  # the paths of Ray's sockets must be short
     cluster = RayNodes(folder, temp, dashboard, paths, variables or {}, autoscaling)
     try:
-        cluster.start_head()
+        cluster.start_head(head_cpus)
         yield cluster
     finally:
         cluster.close()

@@ -1,0 +1,1 @@
+"""`scripts/bench nodes`: what a run loses when Ray nodes come and go, beside Ray Train."""

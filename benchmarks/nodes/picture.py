@@ -1,0 +1,67 @@
+"""Draws the steps that each contender has made over time, under the same losses and arrivals of nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from benchmarks.nodes.runs import Contender
+from benchmarks.nodes.timeline import EventKind, Timeline
+from benchmarks.nodes.workload import CHECKPOINT_INTERVAL, MAX_NODES
+
+LINES = {
+    Contender.TESSERA: ("Tessera", "#0b62d6"),
+    Contender.TORCHFT: ("Ray Train with torchft", "#00806b"),
+    Contender.RAY_TRAIN_EVERY_STEP: ("Ray Train, saving every step", "#8a6fb3"),
+    Contender.RAY_TRAIN: (f"Ray Train, saving every {CHECKPOINT_INTERVAL}", "#d2620a"),
+}
+GREY = "#555555"
+LABEL_GAP = 0.07
+"""The least distance of two labels, as a share of the height."""
+
+
+def _mark_events(axes: Axes, run: Timeline) -> None:
+    """Shade the times with a missing node. The runs' arrivals differ only by the time that `ray start` took."""
+    above: dict[str, Any] = {"transform": axes.get_xaxis_transform(), "clip_on": False}
+    for lost, joined in zip(run.times_of(EventKind.KILL), run.times_of(EventKind.JOIN), strict=True):
+        axes.axvspan(lost, joined, color="#000000", alpha=0.055, linewidth=0)
+        for time, word, marker, color in ((lost, "node\ndies", "X", "#c62828"), (joined, "node\njoins", "^", GREY)):
+            axes.plot([time], [1.0], marker, color=color, markersize=8, **above)
+            axes.text(time, 1.035, word, color=color, ha="center", va="bottom", fontsize=10, linespacing=0.95, **above)
+
+
+def draw(runs: Mapping[Contender, Timeline], path: Path) -> None:
+    """Write the picture. Raises SystemExit if there is no run."""
+    if not runs:
+        raise SystemExit("The plot needs the results of the parts that end in _churn.")
+    figure = Figure(figsize=(10, 4.6), dpi=150, layout="constrained")
+    axes = figure.subplots()
+    first = next(iter(runs.values()))
+    end = min(run.seconds for run in runs.values())
+    possible = first.possible_steps(end)
+    _mark_events(axes, first)
+
+    corners = [0.0, *(event.time for event in first.events), end]
+    axes.plot(corners, [first.possible_steps(time) for time in corners], ":", color=GREY, linewidth=1.2)
+    label_height = possible * 1.02
+    axes.text(end * 1.01, label_height, "possible with these nodes", color=GREY, va="center", fontsize=11)
+    for contender, run in sorted(runs.items(), key=lambda item: -item[1].steps_done(end)):
+        name, color = LINES[contender]
+        is_ours = contender == Contender.TESSERA
+        times = [0.0, *(step.time for step in run.new_steps() if 0 < step.time <= end), end]
+        done = [run.steps_done(time) for time in times]
+        axes.step(times, done, where="post", color=color, linewidth=2.6 if is_ours else 1.6, zorder=3 + is_ours)
+        label_height = min(done[-1], label_height - LABEL_GAP * possible)
+        label = f"{run.goodput():.0%}  {name}"
+        weight = "bold" if is_ours else "normal"
+        axes.text(end * 1.01, label_height, label, color=color, va="center", fontsize=12, fontweight=weight)
+
+    axes.set(xlim=(0, end), ylim=(0, possible * 1.06))
+    axes.set_xlabel(f"seconds, on a Ray cluster of {MAX_NODES} paced CPU nodes", fontsize=11)
+    axes.set_ylabel("training steps done", fontsize=11)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.savefig(path)

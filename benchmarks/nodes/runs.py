@@ -1,0 +1,243 @@
+"""Runs a contender on a cluster of its own, and lets its nodes come and go."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from enum import StrEnum
+from pathlib import Path
+
+from benchmarks.nodes import workload
+from benchmarks.nodes.timeline import AVERAGED_STEPS, SETTLING_STEPS, Event, EventKind, Step, Timeline
+from benchmarks.nodes.workload import MAX_NODES, MIN_NODES
+from benchmarks.testbed.cpu_usage import CpuUsage
+from benchmarks.testbed.nodes import Node, RayNodes, ray_nodes
+
+RUN_ID = "run"
+POLL_S = 0.01
+WAIT_S = 150.0
+"""A contender that needs longer for a start or a recovery has failed."""
+WARNING_S = 30.0
+"""The time from a warning to the node's end. It is the shortest of the large clouds, and Kubernetes' default."""
+TESSERA_STEPS = 400
+"""More than a part has time for."""
+TESSERA_TRAINING = [
+    f"model.hidden_size={workload.HIDDEN_SIZE}",
+    f"model.num_layers={workload.LAYERS}",
+    f"model.num_heads={workload.HEADS}",
+    f"model.num_kv_heads={workload.HEADS}",
+    f"model.intermediate_size={2 * workload.HIDDEN_SIZE}",
+    f"train.num_microbatches={workload.MICROBATCHES}",
+    f"train.microbatch_size={workload.MICROBATCH_SIZE}",
+    f"train.seq_len={workload.SEQ_LEN}",
+    f"train.steps={TESSERA_STEPS}",
+    "train.validate_every=0",
+    "layout.stages=1",
+    "layout.max_model_share=1.0",
+    "codec.name=dense",
+    "telemetry.wandb=disabled",
+    "telemetry.progress=lines",
+    f"run_id={RUN_ID}",
+]
+
+
+class Contender(StrEnum):
+    """Who trains."""
+
+    TESSERA = "tessera"
+    RAY_TRAIN = "ray_train"
+    RAY_TRAIN_EVERY_STEP = "ray_train_every_step"
+    """With a checkpoint after every step."""
+    TORCHFT = "torchft"
+
+
+def _command(contender: Contender, address: str, folder: Path, nodes: int) -> list[str]:
+    if contender != Contender.TESSERA:
+        modes = {Contender.RAY_TRAIN: workload.CHECKPOINT_INTERVAL, Contender.RAY_TRAIN_EVERY_STEP: 1}
+        mode = str(modes.get(contender, "torchft"))
+        return [sys.executable, "-m", "benchmarks.nodes.ray_train", address, str(folder / RUN_ID), mode]
+    settings = [
+        f"ray.address={address}",
+        "ray.cpus_per_shard=1",
+        f"layout.replicas={min(MIN_NODES, nodes)}",
+        f"layout.max_replicas={nodes}",
+        "mesh.profile=lan",
+        "emulate.allow=true",
+        f"emulate.tokens_per_s={workload.MICROBATCH_SIZE * workload.SEQ_LEN / workload.MICROBATCH_S}",
+        f"checkpoint.url={folder / 'kept'}",
+        f"checkpoint.interval={workload.CHECKPOINT_INTERVAL}",
+        f"telemetry.output={folder}",
+    ]
+    return [sys.executable, "-m", "orchestrator", "train", *TESSERA_TRAINING, *settings]
+
+
+def _parse_step(line: str) -> Step:
+    record = json.loads(line)
+    workers = record.get("workers") or sum(bool(microbatches) for microbatches in record["counted"].values())
+    return Step(record["time"], record["step"], workers, record.get("loss"))
+
+
+class Run:
+    """A contender at work. All times are by `time.time`."""
+
+    def __init__(self, cluster: RayNodes, driver: subprocess.Popen[bytes], folder: Path) -> None:
+        self.cluster = cluster
+        self.steps: list[Step] = []
+        self.events: list[Event] = []
+        self.began = 0.0
+        """When the measurement began."""
+        self._driver = driver
+        self._folder = folder
+        self._bytes_read = 0
+
+    def note(self, kind: EventKind) -> None:
+        """Record that an event happens now."""
+        self.events.append(Event(time.time(), kind))
+
+    def lose(self, node: Node, kind: EventKind) -> None:
+        """Kill or freeze a node."""
+        self.note(kind)
+        if kind == EventKind.FREEZE:
+            node.freeze()
+        else:
+            node.kill()
+
+    def add_node(self) -> None:
+        """Start a node, and return when it has joined Ray's cluster."""
+        self.note(EventKind.LAUNCH)
+        self.cluster.add(resources=workload.WORKER_NODE)
+        self.note(EventKind.JOIN)
+
+    def wait(self, condition: Callable[[], bool], what: str) -> None:
+        """Follow the journal until a condition holds. Raises SystemExit if the contender has ended or hangs."""
+        deadline = time.monotonic() + WAIT_S
+        self._read_journal()
+        while not condition():
+            if self._driver.poll() is not None or time.monotonic() > deadline:
+                output = (self._folder / "driver.log").read_text()[-3000:]
+                raise SystemExit(f"{output}\nThe run has ended or hangs before {what}. Its logs are in {self._folder}.")
+            time.sleep(POLL_S)
+            self._read_journal()
+
+    def wait_until(self, moment: float) -> None:
+        """Follow the journal until a time."""
+        self.wait(lambda: time.time() >= moment, "the next event")
+
+    def wait_for_new_steps(self, count: int, workers: int) -> None:
+        """Return when this many workers have made `count` further new steps."""
+        self._read_journal()
+        newest = max((step.number for step in self.steps), default=-1)
+
+        def are_done() -> bool:
+            return (
+                len({step.number for step in self.steps if step.number > newest and step.workers == workers}) >= count
+            )
+
+        self.wait(are_done, f"{count} steps of {workers} workers")
+
+    def _read_journal(self) -> None:
+        with contextlib.suppress(FileNotFoundError), (self._folder / RUN_ID / "metrics.jsonl").open("rb") as journal:
+            journal.seek(self._bytes_read)
+            for line in journal:
+                if line.endswith(b"\n"):
+                    self._bytes_read += len(line)
+                    self.steps.append(_parse_step(line.decode()))
+
+
+@contextlib.contextmanager
+def _started(contender: Contender, folder: Path, nodes: int, variables: Mapping[str, str]) -> Iterator[Run]:
+    (folder / RUN_ID).mkdir(parents=True)
+    # By default, Ray's workers have niceness 15, and would wait for all else on this machine.
+    variables = {"RAY_worker_niceness": "0", "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", **variables}
+    head_cpus = 1 if contender == Contender.TORCHFT else 0  # Ray cannot place the lighthouse on a head without a CPU
+    with (
+        ray_nodes(folder / "cluster", variables=variables, head_cpus=head_cpus) as cluster,
+        (folder / "driver.log").open("wb") as log,
+    ):
+        for node in [cluster.add(resources=workload.WORKER_NODE, wait=False) for _ in range(nodes)]:
+            node.wait_until_started()
+        command = _command(contender, cluster.address, folder, nodes)
+        with subprocess.Popen(command, stdout=log, stderr=log, cwd=folder, env=cluster.environment) as driver:
+            try:
+                yield Run(cluster, driver, folder)
+            finally:
+                driver.kill()
+
+
+def measure(
+    contender: Contender, scenario: Callable[[Run], None], folder: Path, nodes: int, variables: Mapping[str, str]
+) -> Timeline:
+    """Start a contender on this many nodes, play a scenario once all of them work, and return what happened."""
+    with _started(contender, folder, nodes, variables) as run:
+        run.wait_for_new_steps(2, nodes)
+        run.began = run.steps[-1].time
+        with CpuUsage() as usage:
+            scenario(run)
+        seconds = time.time() - run.began
+    steps = [replace(step, time=step.time - run.began) for step in run.steps]
+    events = [replace(event, time=event.time - run.began) for event in run.events]
+    return Timeline(steps, events, seconds, usage.busy_share)
+
+
+def single_losses(run: Run, kind: EventKind, count: int) -> None:
+    """Lose the oldest node at the beginning of a step, and add one when the run has recovered; `count` times."""
+    positions: list[int] = []
+
+    def steps_after_checkpoint() -> int:
+        return (run.steps[-1].number + 1) % workload.CHECKPOINT_INTERVAL
+
+    for index in range(count):
+        if index:
+            run.add_node()
+            run.wait_for_new_steps(SETTLING_STEPS, MAX_NODES)
+        positions = positions or list(workload.STEPS_AFTER_CHECKPOINT)
+        run.wait_for_new_steps(1, MAX_NODES)
+        run.wait(lambda: steps_after_checkpoint() in positions, "the step of a loss")  # noqa: B023
+        positions.remove(steps_after_checkpoint())
+        victim = run.cluster.nodes[0]
+        run.lose(victim, kind)
+        is_last = index == count - 1
+        run.wait_for_new_steps(1 if is_last else AVERAGED_STEPS + 1, MIN_NODES)
+        victim.kill()
+
+
+def churn(run: Run, seed: int) -> None:
+    """Lose and add nodes at drawn times, whatever the contender is doing."""
+    for event in workload.draw_churn(seed):
+        run.wait_until(run.began + event.second)
+        if event.victim is None:
+            run.add_node()
+        else:
+            run.lose(run.cluster.nodes[event.victim], EventKind.KILL)
+    run.wait_until(run.began + workload.CHURN_S)
+
+
+def warnings(run: Run) -> None:
+    """Take the node of a run's only replica after `ray drain-node`, and the next one after SIGTERM."""
+    for kind in (EventKind.DRAIN, EventKind.TERMINATE):
+        (victim,) = run.cluster.nodes
+        run.add_node()
+        run.note(kind)
+        deadline = time.time() + WARNING_S
+        if kind == EventKind.DRAIN:
+            victim.drain(WARNING_S)
+        else:
+            victim.terminate()
+        run.wait(lambda: not victim.is_running or time.time() > deadline, "the node's end")  # noqa: B023
+        victim.kill()
+        run.wait_for_new_steps(2, 1)
+
+
+def reference(folder: Path) -> Timeline:
+    """Return the steps of `tessera reference`, which trains in one process."""
+    command = [sys.executable, "-m", "orchestrator", "reference", *TESSERA_TRAINING, f"telemetry.output={folder}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_S)
+    if done.returncode:
+        raise SystemExit(f"`tessera reference` has failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
+    lines = (folder / f"{RUN_ID}-reference" / "metrics.jsonl").read_text().splitlines()
+    return Timeline([Step(0.0, record["step"], 1, record["loss"]) for record in map(json.loads, lines)])

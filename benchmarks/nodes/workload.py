@@ -1,0 +1,56 @@
+"""The work, the nodes and the events that all contenders get."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from itertools import accumulate
+
+MIN_NODES = 2
+MAX_NODES = 3
+WORKER_NODE = {"worker": 1.0}
+"""A resource of every node but the head."""
+MICROBATCHES = 12
+MICROBATCH_SIZE = 4
+SEQ_LEN = 16
+HIDDEN_SIZE = 32
+LAYERS = 2
+HEADS = 4
+MICROBATCH_S = 0.25
+"""A worker waits after its real work until a microbatch has taken this long."""
+STEP_WORK_S = MICROBATCHES * MICROBATCH_S
+"""A step takes this long on one node, and a third of it on three."""
+CHECKPOINT_INTERVAL = 10
+STEPS_AFTER_CHECKPOINT = (2, 4, 7)
+"""When single losses happen. Their median is just below the 4.5 steps that a loss at a random time would repeat."""
+
+CHURN_S = 160.0
+CHURN_EVENTS = 8
+
+FAST_HEALTH_CHECKS = {
+    "RAY_health_check_initial_delay_ms": "1000",
+    "RAY_health_check_period_ms": "500",
+    "RAY_health_check_timeout_ms": "1000",
+    "RAY_health_check_failure_threshold": "3",
+}
+"""Ray Train cannot shrink until Ray has declared a node dead. By default, Ray needs five failed checks that are 3 s
+apart and may take 10 s each. With these values it needs about 2 s for a killed node, and 4 s for a frozen one."""
+
+
+@dataclass(frozen=True)
+class PlannedEvent:
+    """A loss or an arrival under churn."""
+
+    second: float
+    victim: int | None
+    """The node that dies, counted from the oldest. None for an arrival."""
+
+
+def draw_churn(seed: int) -> list[PlannedEvent]:
+    """Return losses and arrivals in turn, at drawn times within `CHURN_S`."""
+    draws = random.Random(seed)
+    gaps = [draws.uniform(1, 2) for _ in range(CHURN_EVENTS + 1)]
+    seconds = [CHURN_S * elapsed / sum(gaps) for elapsed in accumulate(gaps[:-1])]
+    return [
+        PlannedEvent(second, None if index % 2 else draws.randrange(MAX_NODES)) for index, second in enumerate(seconds)
+    ]
