@@ -12,6 +12,7 @@ from collections.abc import Collection
 from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.config.paths import OF_A_RUN, REPORT, check_places, check_protocols, with_absolute_paths
 from orchestrator.config.run_config import RunConfig
+from orchestrator.data.config import DataConfig
 from sharding.parts import find_part
 from tessera import runs
 from tessera.own_parts import with_parts
@@ -32,18 +33,32 @@ def check_preparation(config: RunConfig, places: Collection[str] = ()) -> RunCon
     for data, _ in config.data.sources():
         if data.source.startswith(PREFIX):
             find_part("source", data.source.removeprefix(PREFIX))
+        elif not config.serve.only:
+            _check_reading(data)
     return with_absolute_paths(with_parts(config))
+
+
+def _check_reading(data: DataConfig) -> None:
+    """Raise DataError for settings with which no source could be read."""
+    from orchestrator.data.corpus.corpus import check_source
+    from orchestrator.data.tokens.bpe import check_vocab_size
+
+    check_source(data)
+    if data.tokenizer == "bpe":
+        check_vocab_size(data.vocab_size)
 
 
 def check_run(command: str, config: RunConfig) -> None:
     """Raise ValueError for what a command that trains or serves would refuse at its start."""
     from orchestrator.run.checkpoints.resume import check_choice
     from orchestrator.run.features.evaluations import check_tasks
-    from orchestrator.run.preparation.resolve import check_schedules, with_run_id
+    from orchestrator.run.preparation.resolve import check_has_corpus, check_schedules, with_run_id
     from orchestrator.run.public.preflight import check_public_url
 
     config = check_preparation(config, REPORT if command == "reference" else OF_A_RUN)
     runs.check_command(command, config)
+    if config.site.trains and config.site.starts_all:
+        check_has_corpus(config, is_invited=False)
     for name in config.telemetry.callbacks:
         callback_class(name)  # its constructor may already write files
     if config.site.starts_all and not config.mesh.hosted:  # otherwise the members decide the names and the layout
@@ -62,5 +77,9 @@ def check_run(command: str, config: RunConfig) -> None:
     account = config.public.accounts.partition(":")[0]
     if account not in ("", "list"):
         find_part("account", account)
+    if config.serve.answers:
+        from orchestrator.run.answering.run_gateway import listen_address  # it imports a web server
+
+        listen_address(config.serve.listen)
     if config.telemetry.eval_tasks:
         check_tasks(config, reads_files=False)

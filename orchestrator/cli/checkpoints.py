@@ -20,6 +20,7 @@ from checkpoint.load import load_keys
 from checkpoint.sealing.mailbox import changed_files, run_folder
 from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.store import Store
+from orchestrator.config.job_files import UPLOAD_HINT, uploaded_path
 from orchestrator.trustee.members import store_named
 from orchestrator.trustee.stored_runs import StoredRuns
 
@@ -87,7 +88,8 @@ def _with_proof(runs: StoredRuns, found: CatalogEntry, verify: bool) -> CatalogE
 
 def _print(found: list[CatalogEntry], url: str, verify: bool, console: Console) -> None:
     if not found:
-        console.print(f"No checkpoint found at {url}.", highlight=False, markup=False)
+        hint = f" {UPLOAD_HINT}" if uploaded_path(url) else ""
+        console.print(f"No checkpoint found at {url}.{hint}", highlight=False, markup=False)
         return
     table = Table(box=None, pad_edge=False)
     for name in ("commit", "state", "loss", "written, UTC", "stages", "size", "folder", "run"):

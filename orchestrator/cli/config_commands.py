@@ -82,8 +82,16 @@ def _check_trial(config: RunConfig, options: argparse.Namespace) -> None:
 
 
 def _check_invitation(config: RunConfig, options: argparse.Namespace) -> None:
+    from orchestrator.run.participants.invitations import invited_addresses
+    from orchestrator.run.participants.site_shares import invited_groups
+    from orchestrator.run.preparation.resolve import with_run_id
+
     check_outside_job("--out", options.out)
-    runs.check_command("invite", check_preparation(config))
+    config = with_run_id(check_preparation(config))
+    runs.check_command("invite", config)
+    sized = dataclasses.replace(config.model, vocab_size=config.model.vocab_size or 256)  # the tokenizer is not read
+    config = dataclasses.replace(config, model=sized)
+    invited_groups(config, invited_addresses(config, options.address), options.site)
 
 
 @_with_config(_check_simulation)

@@ -23,6 +23,7 @@ IGNORE_FILES = (".gitignore", ".rayignore")
 DELETED = "Ray deletes after the job"
 NOT_UPLOADED = "Ray does not upload what .gitignore or .rayignore names"
 REMEDY = "Name a path or URL that all nodes share, or take the files out of both lists."
+UPLOAD_HINT = f"This is a Ray job, and {NOT_UPLOADED}. {REMEDY}"
 _DATA_RULE = re.compile(r"\.(txt|md|jsonl?|ndjson|[ct]sv|parquet|arrow|gz|bz2|xz|zst|zip|bin|idx|npy|pdf|docx)\*?$")
 _SHOWN_RULES = 3
 _REST_OF_PATH = r"[^\s'\",;:)]*"
@@ -88,7 +89,7 @@ def _data_rules(folder: Path) -> list[str]:
     rules = []
     for file in (*inside, *files):
         with contextlib.suppress(OSError):
-            for rule in map(str.strip, file.read_text("utf-8", "replace").splitlines()):
+            for rule in map(str.strip, file.read_text("utf-8-sig", "replace").splitlines()):
                 is_near = file in inside or folder.name in rule.split("/")
                 if rule and rule[0] not in "#!" and rule.isprintable() and (is_near or _DATA_RULE.search(rule)):
                     rules.append((not is_near, not rule.startswith("*"), rule))
@@ -112,7 +113,7 @@ def with_upload_hint(sentence: str, error: BaseException, named: Iterable[str]) 
     lacks_file = any((path := uploaded_path(one)) and not path.is_file() for one in paths)
     if not (lacks_file or any(isinstance(cause, ModuleNotFoundError) for cause in causes)):
         return sentence
-    return f"{sentence.rstrip('.')}. This is a Ray job, and {NOT_UPLOADED}. {REMEDY}"
+    return f"{sentence.rstrip('.')}. {UPLOAD_HINT}"
 
 
 def _mentions(path: str, sentence: str) -> list[str]:

@@ -31,6 +31,8 @@ PATHS = frozenset(
         *("limits.state_dir", "public.page", "serve.keys_file", "serve.draft_model"),
     }
 )
+_URLS = ("checkpoint.url", "checkpoint.resume", "data.source", "data.tokenizer", "mesh.rendezvous", "public.page")
+"""Those that are opened as URLs."""
 LISTS_OF_PATHS = ("data.ordinary", "telemetry.eval_tasks")
 NOTHING = ("none", "null", "nil", "undefined", "false", "no", "off")
 SOMETHING = ("true", "yes", "on")
@@ -104,7 +106,9 @@ def _path(setting: Setting, text: str) -> str:
         return NO_CORPUS if setting.key == "data.source" else ""
     if word in NOTHING + SOMETHING:
         raise ConfigError(f"{setting.key}={text} must be a path. For one of this name, write ./{text}.")
-    return _meant_path(text, setting.key)
+    path = _meant_path(text, setting.key)
+    is_plain_url = setting.key in _URLS and text == f"file://{path}" and "%" not in text
+    return text if is_plain_url else path  # messages repeat it as it was written
 
 
 def _meant_path(text: str, key: str) -> str:

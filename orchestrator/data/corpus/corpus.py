@@ -9,6 +9,7 @@ from orchestrator.data.addresses import as_file_address
 from orchestrator.data.config import EXAMPLE_FACTS, EXAMPLE_ORDINARY, EXAMPLE_SPEECHES, STANDARD_LIBRARY, DataConfig
 from orchestrator.data.corpus.bin_files import bin_files, megatron_file
 from orchestrator.data.corpus.conversations import Document
+from orchestrator.data.corpus.encodings import check_encoding
 from orchestrator.data.corpus.files import TextFiles, selected_files
 from orchestrator.data.corpus.hub import HubDataset
 from orchestrator.data.corpus.reading import Reading
@@ -31,13 +32,19 @@ class Corpus(Protocol):
         """Return a value that changes with the content, without reading it; None if the source has no reliable one."""
 
 
+def check_source(config: DataConfig) -> None:
+    """Raise DataError for the mistakes that show without opening the source."""
+    if not config.source:
+        raise DataError("data.source is empty; name a corpus, or leave the setting out to use Python's source code.")
+    check_encoding(config.encoding)
+
+
 def open_corpus(config: DataConfig, notes: Notes | None = None) -> Corpus:
     """Return the corpus that `config.source` names. `notes` receives what it leaves out, now and when read.
 
     Raises DataError when the source does not exist. Errors inside the source are raised during iteration.
     """
-    if not config.source:
-        raise DataError("data.source is empty; name a corpus, or leave the setting out to use Python's source code.")
+    check_source(config)
     if config.source == STANDARD_LIBRARY:
         return StandardLibrary()
     is_validation = config.source == config.validation

@@ -262,12 +262,20 @@ def model_name(config: RunConfig) -> str:
     return config.serve.model_name or (base_name(config.model) if is_unchanged else config.run_id)
 
 
-def _bound(listen: str) -> socket.socket:
-    """Return a socket that listens. Without a port it takes the usual one, or else a free one. Raises ConfigError."""
+def listen_address(listen: str) -> tuple[str, int | None]:
+    """Return the host of `serve.listen`, and its port if it has one. Raises ConfigError."""
     try:
         if listen.isdecimal():
             raise ValueError(f"write {LOOPBACK}:{listen} for this machine, or 0.0.0.0:{listen} for all")
-        host, port = split_optional_port(LOOPBACK if listen == AUTO else listen)
+        return split_optional_port(LOOPBACK if listen == AUTO else listen)
+    except ValueError as error:
+        raise ConfigError(f"The API cannot listen at serve.listen={listen}: {error}.") from None
+
+
+def _bound(listen: str) -> socket.socket:
+    """Return a socket that listens. Without a port it takes the usual one, or else a free one. Raises ConfigError."""
+    host, port = listen_address(listen)
+    try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         if port is None:
             with contextlib.suppress(OSError):

@@ -98,8 +98,6 @@ def resolve_checkpoint(
         site = config.site
         if not any(has_begun(site.folder / name, 0) for name in site.names):  # else it rejoins, with its snapshots
             report_event(NothingToResume(settings.resume))
-    elif settings.skip_steps:
-        raise ConfigError(f"checkpoint.skip_steps={settings.skip_steps} needs checkpoint.resume.")
     if settings.url:
         settings = _with_first_timeline(config, settings)
     config = dataclasses.replace(config, checkpoint=settings)
@@ -157,6 +155,8 @@ def check_choice(settings: CheckpointConfig) -> None:
         raise ConfigError(
             f"checkpoint.resume_commit={commit} needs checkpoint.resume, the folder with the checkpoints."
         )
+    if settings.skip_steps and not settings.resume:
+        raise ConfigError(f"checkpoint.skip_steps={settings.skip_steps} needs checkpoint.resume.")
     if timeline is not None and commit is None:
         raise ConfigError(f"checkpoint.resume_timeline={timeline} needs checkpoint.resume_commit.")
     folder, _, name = settings.resume.rstrip("/").rpartition("/")

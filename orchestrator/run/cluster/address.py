@@ -17,8 +17,8 @@ def host_and_port(address: str, source: str) -> tuple[str, int]:
         service = "Ray Client" if scheme == "ray" else "Ray's dashboard, to which `ray job submit` sends jobs"
         remove = "Unset RAY_ADDRESS" if source == "RAY_ADDRESS" else "Leave it out"
         raise ClusterUnreachableError(
-            f"{address} ({source}) is the address of {service}. {remove} for this command, or give the head's "
-            "host:port. Its port is usually 6379."
+            f"{address} ({source}) is the address of {service}. {remove} for this command. The address of a head "
+            "must be host:port. Ray's port is usually 6379."
         )
     try:
         return split_address(address)

@@ -50,6 +50,21 @@ class RunData:
     """`data.tokenizer_hash`."""
 
 
+def invited_addresses(config: RunConfig, addresses: list[str]) -> list[str]:
+    """Return the addresses of `--address`. Raises ConfigError unless each participant has a usable one."""
+    specs = initial_specs(config)
+    if len(addresses) != len(specs):
+        holders = sum(spec.spare for spec in specs)
+        order = f" The last {holders} are the holders, stage by stage." if holders else ""
+        raise ConfigError(
+            f"The run has {len(specs)} participants, but --address was given {len(addresses)} times.{order}"
+        )
+    try:
+        return _checked(addresses)
+    except ValueError as error:
+        raise ConfigError(f"--address: {error}.") from None
+
+
 def write_invitation(config: RunConfig, folder: Path, addresses: list[str], sites: Sequence[str] = ()) -> list[Member]:
     """Create keys, certificates and the roster for participants to which others connect at `addresses`.
 
@@ -60,16 +75,7 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     the invitation to another run.
     """
     specs = initial_specs(config)
-    if len(addresses) != len(specs):
-        holders = sum(spec.spare for spec in specs)
-        order = f" The last {holders} are the holders, stage by stage." if holders else ""
-        raise ConfigError(
-            f"The run has {len(specs)} participants, but --address was given {len(addresses)} times.{order}"
-        )
-    try:
-        addresses = _checked(addresses)
-    except ValueError as error:
-        raise ConfigError(f"--address: {error}.") from None
+    addresses = invited_addresses(config, addresses)
     path = folder / ROSTER
     if path.exists() and _read_roster(path)[0] != config.run_id:
         raise ConfigError(f"{folder} holds the invitation to another run. Use --out to name another folder.")

@@ -115,6 +115,12 @@ def check_schedules(config: RunConfig, invited: Sequence[Member] = ()) -> None:
     check_overrides(config, [member.name for member in invited] or started)
 
 
+def check_has_corpus(config: RunConfig, *, is_invited: bool) -> None:
+    """Raise ConfigError if no site of a run would have its corpus."""
+    if config.data.source == NO_CORPUS and not is_invited:
+        raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
+
+
 def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:
     """Return what a host should know of the settings that all members will share, before the stages are cut.
 
@@ -195,9 +201,8 @@ def resolve_data(
         say(line)
     if not config.site.trains:
         return _with_data(config, invited or _without_corpus(config))
-    if config.data.source == NO_CORPUS:
-        if invited is None:
-            raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
+    check_has_corpus(config, is_invited=invited is not None)
+    if config.data.source == NO_CORPUS and invited is not None:
         config = with_earlier_rows(config, invited.fingerprint)
         return _with_data(_with_separator(config, read_invited_separator(config)), invited)
     config = _with_splits(config)

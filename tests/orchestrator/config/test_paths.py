@@ -38,7 +38,9 @@ def test_every_relative_path_is_completed_by_the_working_folder(folder: Path) ->
     assert with_absolute_paths(config) == config
 
 
-@pytest.mark.parametrize("url", ["", "s3://bucket/x", "memory://x", "simplecache::s3://x", "filecache::/x"])
+@pytest.mark.parametrize(
+    "url", ["", "s3://bucket/x", "memory://x", "file:///x", "simplecache::s3://x", "filecache::/x"]
+)
 def test_urls_stay_as_they_are(url: str) -> None:
     config = absolute(f"checkpoint.url='{url}'", f"data.source={url or 'stdlib'}", f"data.tokenizer={url or 'bpe'}")
     assert (config.checkpoint.url, config.data.source, config.data.tokenizer) == (url, url or "stdlib", url or "bpe")

@@ -35,7 +35,7 @@ def test_a_mistyped_url_does_not_become_a_folder(url):
 
 
 @pytest.mark.parametrize(
-    "place", ["s3://b/r", "s3/run", "memory://x", "memory/x", "hf/x", "Ada's/x", "hf://datasets/a/b"]
+    "place", ["s3://b/r", "s3/run", "file:///tmp/x", "memory://x", "memory/x", "hf/x", "Ada's/x", "hf://datasets/a/b"]
 )
 def test_other_places_stay(place):
     assert load(None, [f"checkpoint.url={place}"]).checkpoint.url == place

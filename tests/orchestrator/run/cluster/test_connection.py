@@ -104,7 +104,7 @@ def test_a_port_without_a_server_is_refused(connected: list[str]) -> None:
     assert not connected
 
 
-@pytest.mark.parametrize("address", ["10.0.0.1", "local", "10.0.0.1:x", ""])
+@pytest.mark.parametrize("address", ["10.0.0.1", "ray://10.0.0.1:10001", "local", "10.0.0.1:x", ""])
 def test_an_address_without_host_and_port_is_refused(connected: list[str], address: str) -> None:
     with pytest.raises(ClusterUnreachableError, match=r"must be host:port\. Ray's port is usually 6379\.$"):
         connect_to_ray(address, "ray.address")
