@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from actors.steps.core import effects, events
+from actors.steps.durability.messages import StageComplete
 from actors.steps.state_transfer.messages import ChunkRequest, TransferKind
 from checkpoint.catalog import newest_good
 from checkpoint.reader import open_checkpoint
@@ -105,6 +106,23 @@ def test_the_last_checkpoint_is_written_again_if_a_node_is_lost_with_its_part(tm
         world.settle(300)
         assert not world.node_of("s0r1").is_alive
         assert world.mirror() == [4]
+
+
+def test_checkpoints_go_on_if_the_one_who_was_to_write_a_manifest_has_begun_the_next(tmp_path):
+    """The others wait for that manifest, and would leave out checkpoints for ten minutes."""
+    with Cluster(tmp_path, 9, [2, 2], steps=30) as world:
+        first = min(world.homes)
+
+        def is_late(effect):
+            message = getattr(effect, "message", None)
+            is_complete = isinstance(message, StageComplete) and message.commit == 3
+            return is_complete and effect.to == first
+
+        for home in world.homes.values():
+            if home.spec.stage != world.homes[first].spec.stage:
+                home.skips = is_late
+        world.until_saved(6)
+        assert len(world.invariants.steps) < 20
 
 
 def test_a_node_that_leaves_hands_over_the_only_copies(tmp_path):

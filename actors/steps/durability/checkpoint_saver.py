@@ -465,6 +465,8 @@ class CheckpointSaver(Part):
         if now is None or place != now.place:
             if place > max(now.place if now is not None else (-1, -1), self._context.saved.newest_checkpoint):
                 self._reorder_buffer.append((peer, message))
+                if now is not None and self._context.setup.checkpoint.is_on_nodes:
+                    now.is_interrupted = True  # the sender has given it up, and may have been due to complete it
             self._context.ignore("progress of another checkpoint")
         elif isinstance(message, PartWritten):
             self._saved(now, peer, message)
