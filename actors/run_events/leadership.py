@@ -86,7 +86,7 @@ class VotersRemoved(RunEvent):
     voters: tuple[str, ...]
     """The names of the removed voters."""
     remaining: int
-    template = "the run no longer waits for {voters}; {remaining} participants remain"
+    template = "the run no longer waits for {voters}, and goes on with {remaining} of its participants"
 
 
 @event("refused", Severity.WARNING)

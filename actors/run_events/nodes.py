@@ -21,7 +21,7 @@ class NodeLost(RunEvent):
 
     node: str
     participants: tuple[str, ...]
-    template = "Ray has declared node {node} dead, and with it {participants}"
+    template = "Ray has declared node {node} dead. The run has lost {participants} with it"
 
 
 @event("lost", Severity.WARNING)
@@ -55,7 +55,7 @@ class RunningSmaller(RunEvent):
     )
 
 
-@event("node", Severity.INFO)
+@event("node")
 class GoingOnWithout(RunEvent):
     """Half of the voters are lost, and the driver has signed their removal."""
 
@@ -71,6 +71,8 @@ class RunRestarted(RunEvent):
     commit: int
     """The commit from which it continues."""
     steps_lost: int
+    participants: tuple[str, ...] = ()
+    """Those that have ended."""
 
     @property
     def sentence(self) -> str:

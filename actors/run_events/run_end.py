@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from actors.interface.node_loss import RESTART
 from actors.run_events.base import RunEvent, Severity, event
 
 
@@ -28,7 +29,11 @@ class RunStopping(RunEvent):
     """A user has asked the run to end, and it writes a checkpoint first."""
 
     reason: str
-    template = "the run writes a last checkpoint, and ends: {reason}"
+
+    @property
+    def sentence(self) -> str:
+        """A stop for a restart is no end."""
+        return RESTART if self.reason == RESTART else f"the run writes a last checkpoint, and ends: {self.reason}"
 
 
 @event("handed_over", Severity.INFO)

@@ -180,6 +180,7 @@ class Telemetry:
     def restarted(self, resolved_config: Mapping[str, Any]) -> None:
         """The driver starts the run again with this config. Its steps replace those that were given up."""
         self._report.restarted(resolved_config)
+        self._expected = None
         self._each(lambda sink: sink.restarted() if isinstance(sink, Recorder) else None)
 
     def recovered(self, slots: Sequence[int]) -> None:

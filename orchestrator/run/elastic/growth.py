@@ -58,7 +58,7 @@ class Growth:
         return frozenset(self._avoided_until)
 
     def launched(self) -> None:
-        """The run has new participants, which may have the names of earlier ones."""
+        """The run has new participants."""
         self._going.clear()
 
     def room(self, now: float, nodes: Mapping[str, NodeState]) -> dict[str, int]:
@@ -72,6 +72,8 @@ class Growth:
         for one in seen.participants:
             if one.name in self._going:
                 continue
+            if one.phase == RunPhase.STARTING:
+                self._started_at[one.node] = now
             if one.notice_s is not None:
                 self._avoided_until[one.node] = now + one.notice_s + AFTER_NOTICE_S
             elif one.phase == RunPhase.LEFT:  # a user has sent it away

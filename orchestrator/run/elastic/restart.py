@@ -74,7 +74,9 @@ class Restarts:
         self._claim.close()
         self._claim.enter_context(claimed_again(start))
         commit = start.checkpoint.first_commit
-        telemetry.report(RunRestarted(why, commit, max(0, reached - commit)))
+        status = telemetry.newest_status
+        ended_names = () if status is None else tuple(one.name for one in status.participants)
+        telemetry.report(RunRestarted(why, commit, max(0, reached - commit), ended_names))
         return start
 
 

@@ -33,13 +33,13 @@ from orchestrator.run.participants.addresses import check_cluster_addresses
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
-from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.report import ReportOpener
 from orchestrator.run.participants.site_shares import cluster_group, held_before, site_note
 from orchestrator.run.participants.specs import (
     fault_schedule,
     initial_participants,
     initial_specs,
+    launch_names,
     participant_spec,
 )
 from orchestrator.telemetry.incidents.incident import names
@@ -227,7 +227,7 @@ def create_newcomer(
 
 def newcomer_spec(config: RunConfig, report: ReportOpener, number: int) -> ParticipantSpec:
     """Return the spec of a participant that joins a running run. Numbers begin at 1."""
-    name = participant_names(config.run_id, config.layout.founders + number)[-1]
+    name = launch_names(config, config.layout.founders + number)[-1]
     return _with_faults(config, report, participant_spec(config, name, None, number))
 
 

@@ -20,13 +20,19 @@ from orchestrator.scenarios.churn import ChurnAction, ChurnEvent, parse_schedule
 from sharding.plan.partition import partition, unassigned_stage
 
 
+def launch_names(config: RunConfig, count: int) -> list[str]:
+    """Return the names of a launch's first participants, and then of its newcomers. A restart has other ones."""
+    restart = f" {config.checkpoint.first_timeline}" if config.checkpoint.is_restart else ""
+    return participant_names(config.run_id + restart, count)
+
+
 def initial_participants(config: RunConfig) -> list[tuple[str, int, int]]:
     """Return (name, stage, replica) of the participants that a run begins with, unless it uses invitations.
 
     Holders come last, and their numbers follow those of their stage's replicas.
     """
     layout = config.layout
-    names = participant_names(config.run_id, layout.founders)
+    names = launch_names(config, layout.founders)
     places = [(stage, replica) for stage in range(layout.stages) for replica in range(layout.replicas)]
     for stage in range(layout.stages):
         places += [(stage, layout.replicas + number) for number in range(layout.holders_of(stage))]

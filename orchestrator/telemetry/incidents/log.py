@@ -22,6 +22,7 @@ from actors.run_events.driver import (
 from actors.run_events.faults import FaultInjected
 from actors.run_events.leadership import StepPaused, StepResumed
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft, PartitionDetected, PartitionHealed
+from actors.run_events.nodes import NodeLost, RunRestarted
 from actors.run_events.parameters import SnapshotRestored, StateFetched
 from actors.run_events.participant import (
     LeaveAnnounced,
@@ -64,7 +65,7 @@ FOLLOWED: dict[str, type[RunEvent]] = {
         FaultInjected, LeaveAnnounced, MemberDied, MemberJoined, MemberLeft, NewcomerFailed, NewcomerStarted,
         ParticipantAnswers, ParticipantKilled, ParticipantLeft, ParticipantLost, ProcessRestarted, RollbackProposed,
         RolledBack, RunFinished, SnapshotRestored, StageRequested, StageServed, StateDropped, StateFetched, StepPaused,
-        StepResumed, ViewChanged,
+        StepResumed, ViewChanged, NodeLost, RunRestarted,
     )
 }  # fmt: skip
 """Events that are parts of larger incidents, by name."""
@@ -194,7 +195,7 @@ class Pauses:
                     self._pause = LongPause(at, Severity.WARNING)
                     self._shown = False
                 self._pause.reason = reason
-            case StepResumed():
+            case StepResumed() | RunRestarted():
                 self._end(at)
             case RollbackProposed(stages=stages):
                 self._lost_stages = stages

@@ -9,6 +9,7 @@ from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import ParticipantAnswers, ParticipantKilled, ParticipantLost
 from actors.run_events.faults import FaultInjected
 from actors.run_events.membership import MemberDied, MemberJoined
+from actors.run_events.nodes import NodeLost, RunRestarted
 from actors.run_events.parameters import SnapshotRestored, StateFetched
 from actors.run_events.participant import ProcessRestarted, StateDropped
 from orchestrator.telemetry.incidents.incident import Incident, Notice, about, names
@@ -93,6 +94,10 @@ class Outages:
                 self._open.pop(name, None)
                 self._history.gone.add(name)
                 self._history.add(Notice(at, Severity.WARNING, name, at, is_settled=True, text=event.sentence))
+            case NodeLost(participants=gone) | RunRestarted(participants=gone):  # that notice tells the rest
+                self._history.gone.update(gone)
+                for name in self._open.keys() & set(gone):
+                    self._history.remove(self._open.pop(name))
             case ParticipantLost(participant=name, died=died) if name not in self._open:
                 self._begin(at, name, DIED if died else SILENT).seen_by_mesh = False
             case ParticipantAnswers(participant=name) if name in self._open and not self._open[name].seen_by_mesh:

@@ -156,6 +156,12 @@ class ParticipantTimelines:
             if not lane.is_watched:
                 lane.update(dataclasses.replace(lane.status, state="dead"), time)
 
+    def end_all(self, time: float) -> None:
+        """Mark all as gone: the run goes on with others."""
+        for lane in self._lanes.values():
+            if lane.status.state not in ("dead", "left"):
+                lane.update(dataclasses.replace(lane.status, state="left"), time)
+
     def close(self, time: float) -> None:
         """Extend the last segments of all participants that are not dead to the end of the run."""
         for lane in self._lanes.values():
@@ -209,6 +215,7 @@ class Report:
         """Take the config with which the driver starts the run again."""
         self._config = plain(dict(config))
         self.first_era = first_era(self._config)
+        self._lanes.end_all(self._clock())
 
     def set_total_steps(self, steps: int) -> None:
         """Take the number of the last commit, which `tessera set` can change. 0 changes nothing."""
