@@ -76,7 +76,6 @@ nav:
   - Researchers:
       - Try a new method: howto/methods.md
       - Try your settings first: howto/trial.md
-      - Ray Data and Ray Tune: howto/ray_libraries.md
       - Stop and resume: howto/resume.md
       - A recipe for long runs: howto/recipe.md
   - Labs together:
@@ -84,6 +83,9 @@ nav:
       - Train while a lab is away: howto/labs_away.md
       - Plan it: planning.md
       - A Ray cluster: howto/ray_cluster.md
+      - Nodes that come and go: elastic.md
+      - Ray Data and Ray Tune: howto/ray_libraries.md
+      - Several clusters: howto/several_clusters.md
       - Slurm: howto/slurm.md
       - Kubernetes: howto/kubernetes.md
       - Buckets: howto/bucket.md
@@ -147,5 +149,5 @@ nav:
       - Work on Tessera:
           - Contributing code: project/CONTRIBUTING.md
           - Testing: project/tests/TESTING.md
-          - Injecting faults: elastic.md
+          - Injecting faults: fault_injection.md
           - Benchmarks: project/benchmarks/README.md

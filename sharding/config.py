@@ -392,7 +392,8 @@ class LayoutConfig:
     """Move replicas from stages with spare throughput to stages that limit the run."""
     max_model_share: Annotated[float, Interval(gt=0, le=1)] = 0.5
     """Largest share of the model's parameters that one participant or group may hold, in all its stages together.
-    A site that starts with more only gets a warning. It has no effect with one stage."""
+    A site that starts with more only gets a warning. It has no effect with one stage. On your own machines, the
+    default admits the largest stage."""
     group_sites: bool = True
     """The participants of one site have one share together. `false`: each has its own, unless `--site` groups
     them."""
@@ -413,6 +414,8 @@ class LayoutConfig:
     max_replicas: Annotated[int, Interval(ge=0, le=1_000)] = 0
     """On a Ray cluster, the run grows to `stages` times this many participants as nodes come, and asks the autoscaler
     for them. Newcomers go to the slowest stage. 0: it only replaces those that it loses."""
+    auto_share: bool = False
+    """Whether `max_model_share` is still to be raised to the largest stage, because nobody has asked for a limit."""
 
     @property
     def has_holders(self) -> bool:

@@ -163,11 +163,12 @@ def _run(
 
 def _prepared(path: str | None, layers: list[Mapping[str, Any]], arguments: list[str]) -> RunConfig:
     """Return the config with its parts, and without the outputs that need Ray, a port or another process."""
-    from orchestrator.config.loading import load
+    from orchestrator.config.loading import command_defaults, given_keys, load
     from orchestrator.saved.format_1 import resumes_format_1
     from tessera.own_parts import prepared
 
-    config = prepared(load(path, arguments, resumes_format_1, layers=layers, warn=_warn))
+    defaults = command_defaults("simulate", given_keys(path, arguments, layers))
+    config = prepared(load(path, arguments, resumes_format_1, layers=layers, warn=_warn, defaults=defaults))
     telemetry = dataclasses.replace(
         config.telemetry, wandb="disabled", ray_metrics=False, live_page=False, progress="lines"
     )

@@ -9,5 +9,3 @@ A node that Ray has declared dead may only be cut off. After this time it certai
 on without it. With less, a busy head pauses the training; with more, a run without a quorum recovers later."""
 SHORTEST_NOTICE_S = 30.0
 """What a warning without a deadline is taken to leave: the notice of Google Cloud, Azure and Kubernetes."""
-RESTART = "the run saves its state, to go on with other nodes"
-"""The reason of a stop after which the driver starts the run again."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from actors.interface.node_loss import RESTART
 from actors.interface.spec import stage_bytes
 from actors.membership.state.statements import MemberState
 from actors.participant.runtime import ParticipantRuntime
 from actors.run_events.nodes import NodeEnding
+from actors.run_events.run_end import RESTART
 
 POLL_INTERVAL_S = 0.25
 SUCCESSOR_S = 30.0

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from actors.interface.node_loss import RESTART
 from actors.run_events.base import RunEvent, Severity, event
+
+RESTART = "the run saves its state, to go on with other nodes"
+"""The reason of a stop after which the driver starts the run again."""
 
 
 @event("finished")

@@ -100,7 +100,7 @@ def check(config: RunConfig) -> None:
     _check_codec_overrides(config)
     _check_message_size(config)
     _check_run_size(config)
-    check_model_share(config)
+    with_model_share(config)
 
 
 def _check_pairs(config: RunConfig) -> None:
@@ -227,8 +227,11 @@ def check_changed_mix(config: RunConfig, sources: Iterable[str]) -> None:
             )
 
 
-def check_model_share(config: RunConfig) -> None:
-    """Raise ConfigError if a stage is too large a part of the model. Before the tokenizer is known, assume bytes."""
+def with_model_share(config: RunConfig) -> RunConfig:
+    """Return the config with a share that admits each stage. Before the tokenizer is known, assume bytes.
+
+    Raises ConfigError if the user's limit does not.
+    """
     model = config.model
     layout = config.layout
     sized = dataclasses.replace(model, vocab_size=model.vocab_size or 256)
@@ -240,11 +243,18 @@ def check_model_share(config: RunConfig) -> None:
     is_known = model.block_sizes or not model.block  # a custom block is measured later
     enough = math.ceil(largest * 100) / 100
     if layout.stages > 1 and is_known and not is_within(largest, layout.max_model_share):
+        if layout.auto_share:
+            return dataclasses.replace(
+                config, layout=dataclasses.replace(layout, max_model_share=enough, auto_share=False)
+            )
         digits = next((n for n in range(6) if round(100 * largest, n) > round(100 * layout.max_model_share, 6)), 6)
         raise ConfigError(
             f"With layout.stages={layout.stages} one participant would hold {largest:.{digits}%} of the model, more "
             f"than layout.max_model_share={layout.max_model_share}. Use more stages, or set it to {enough:g}."
         )
+    return dataclasses.replace(
+        config, layout=dataclasses.replace(layout, auto_share=layout.auto_share and not is_known)
+    )
 
 
 def _check_codec_overrides(config: RunConfig) -> None:

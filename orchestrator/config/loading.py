@@ -195,7 +195,13 @@ def command_defaults(command: str, given: Collection[str]) -> dict[str, Any]:
 
     A run on a cluster keeps its model. The setting's own default stays, since stored configs leave it out.
     """
-    return {"checkpoint.keep_model": True} if command == "train" and "serve.only" not in given else {}
+    defaults: dict[str, Any] = {}
+    if command == "train" and "serve.only" not in given:
+        defaults["checkpoint.keep_model"] = True
+    limits_others = {"layout.max_model_share", "layout.reserved_stages", "mesh.invitation_dir"}.intersection(given)
+    if command in ("train", "simulate", "reference") and not limits_others:
+        defaults["layout.auto_share"] = True
+    return defaults
 
 
 def _composed(given: Given) -> RunConfig:
@@ -242,6 +248,7 @@ def as_settings(config: RunConfig) -> dict[str, Any]:
         values["train"] |= {"seq_len": "auto", "auto_seq_len": False}
     if config.train.auto_steps:
         values["train"] |= {"steps": "auto", "auto_steps": False}
+    values["layout"]["auto_share"] = False  # the command sets it again
     for key in RESULTS:
         section, name = key.split(".")
         if values[section][name] == settings()[key].default:

@@ -31,6 +31,7 @@ _RESULTS = {
     "published_4bit published_format published_bytes block_hash block_sizes block_flops block_activations "
     "codec_ends",
     "serve": "kept_channels published versions",
+    "layout": "auto_share",
     "telemetry": "folder_suffix",
     "mesh": "joins trusted_decision hosted has_ticket contacts labs hands_over",
 }

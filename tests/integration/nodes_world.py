@@ -23,9 +23,10 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from actors.interface.node_loss import LEASE_S, RESTART
+from actors.interface.node_loss import LEASE_S
 from actors.participant.node_warning import leave_in_time
 from actors.run_events.base import RunEvent
+from actors.run_events.run_end import RESTART
 from actors.steps.consensus.membership_messages import RemoveVoters as SignedRemoval
 from actors.steps.consensus.membership_messages import removal_text
 from checkpoint.catalog import newest_good

@@ -1,4 +1,4 @@
-"""Participants on machines of their own train together as docs/howto/ray_cluster.md says, with its command lines.
+"""Participants on machines of their own train together as docs/howto/several_clusters.md says, with its command lines.
 
 A third machine takes part. The second one is behind a forwarded port, as in the guide.
 """
@@ -33,7 +33,7 @@ class Guide:
     """The command lines of the guide."""
 
     def __init__(self) -> None:
-        self._blocks = blocks(ROOT / "docs" / "howto" / "ray_cluster.md")
+        self._blocks = blocks(ROOT / "docs" / "howto" / "several_clusters.md")
         (self.config,) = (block for block in self._blocks if block.file)
 
     def lines(self, beginning: str) -> list[str]:

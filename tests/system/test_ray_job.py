@@ -124,7 +124,7 @@ def head(monkeypatch: pytest.MonkeyPatch) -> Iterator[Head]:
 def submit(head: Head, working_folder: Path) -> None:
     """Run the `ray job submit` of docs/howto/ray_cluster.md with a small model."""
     page = (ROOT / "docs" / "howto" / "ray_cluster.md").read_text()
-    found = re.search(r"^ray (job submit .*)$", page.replace("\\\n", ""), re.MULTILINE)
+    found = re.search(r"^ray (job submit .*cluster.yaml)$", page.replace("\\\n", ""), re.MULTILINE)
     assert found
     options, _, entrypoint = found[1].replace("http://127.0.0.1:8265", head.url).partition(" -- ")
     options += f""" --no-wait --submission-id={RUN} --runtime-env-json '{{"env_vars": {{"PYTHONPATH": "/more"}}}}'"""

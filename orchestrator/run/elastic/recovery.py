@@ -17,10 +17,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from actors.interface.node_loss import LEASE_S, RESTART
+from actors.interface.node_loss import LEASE_S
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import MeshStatus, RunPhase, VoteStatus
 from actors.run_events.nodes import GoingOnWithout
+from actors.run_events.run_end import RESTART
 from actors.steps.durability.last_save import last_save_s
 from orchestrator.run.elastic.observation import (
     Action,

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 
 import ray
 
-from actors.interface.node_loss import RESTART
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed
 from actors.run_events.nodes import RunningSmaller
+from actors.run_events.run_end import RESTART
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.cluster.machines import Machine, describe, machines

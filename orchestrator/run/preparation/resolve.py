@@ -12,7 +12,7 @@ from actors.membership.view import Member
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import DataFound
 from actors.run_events.settings import SettingNotApplied
-from orchestrator.config.checks import check_model_share
+from orchestrator.config.checks import with_model_share
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.loading import has_default_codec
 from orchestrator.config.local_checks import check_deepspeed
@@ -312,5 +312,4 @@ def _with_data(config: RunConfig, data: RunData) -> RunConfig:
         model=dataclasses.replace(config.model, vocab_size=data.vocab_size),
         data=dataclasses.replace(config.data, fingerprint=data.fingerprint, tokenizer_hash=data.tokenizer_hash),
     )
-    check_model_share(config)
-    return with_custom_codec(config)  # its parameters may depend on the vocabulary
+    return with_custom_codec(with_model_share(config))  # its parameters may depend on the vocabulary

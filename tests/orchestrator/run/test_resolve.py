@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from orchestrator.config.loading import load
+from orchestrator.config.loading import command_defaults, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.preparation.resolve import resolve_config
@@ -72,3 +72,12 @@ def test_a_vocabulary_that_makes_a_stage_too_large_is_refused(corpus: str) -> No
 def test_a_run_with_a_subspace_hears_what_that_costs(corpus, capsys, channels):
     resolve_config(resolved(corpus, f"model.subspace={channels}", "optimizer.decay_embeddings=false"), Console())
     assert ("learns like a much smaller one" in capsys.readouterr().out) == bool(channels)
+
+
+def test_two_stages_need_no_share_on_ones_own_cluster(corpus):
+    settings = [f"data.source={corpus}", "layout.stages=2", "model.num_layers=3"]
+    layout = resolve_config(load(None, settings, defaults=command_defaults("train", []))).layout
+    assert 0.6 < layout.max_model_share < 0.7, "a guest could still hold only one of them"
+    assert not layout.auto_share
+    with pytest.raises(ConfigError, match="max_model_share"):
+        load(None, settings, defaults=command_defaults("invite", []))
