@@ -161,7 +161,8 @@ def _rank(
             raise _BrokenBusError("an all-reduce between the cards gives wrong sums")
         # Only an all-to-all connects every pair of ranks, which takes most of the shared memory that a run needs.
         received = torch.empty_like(values[:ranks])
-        dist.all_to_all_single(received, torch.full((ranks,), rank + 1.0).to(device))
+        counts = [1] * ranks  # with these, torch calls NCCL as it does in a run
+        dist.all_to_all_single(received, torch.full((ranks,), rank + 1.0).to(device), counts, counts)
         if received.tolist() != list(range(1, ranks + 1)):
             raise _BrokenBusError("an all-to-all between the cards delivers wrong values")
         dist.all_reduce(values[:1])  # all ranks have finished these comparisons
