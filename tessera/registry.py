@@ -136,20 +136,27 @@ def _written(kind: str, name: str, part: Callable[..., Any], path: Path) -> dict
     copied = None if is_shared or module == "__main__" else sys.modules.get(module)
     entry = {"module": module, "attribute": attribute, "file": path.name, "hash": "", "problem": ""}
     try:
-        path.write_bytes(_pickled(part, copied))
+        path.write_bytes(_pickled(part, copied, _pickler(kind)))
         entry["hash"] = _own_hash(kind, part)
     except Exception as error:  # whatever the objects that it refers to raise
         entry["problem"] = f"The {kind} {name!r} cannot be sent to another process: {error}. Create that inside of it."
     return entry
 
 
-def _pickled(part: object, copied: ModuleType | None) -> bytes:
+def _pickler(kind: str) -> Any:
+    """Only Ray's cloudpickle names the owner of a dataset's objects. Without that, a reader waits forever."""
+    ray: Any = sys.modules.get("ray")
+    is_connected = ray is not None and hasattr(ray, "is_initialized") and ray.is_initialized()
+    return ray.cloudpickle if is_connected and kind == "source" else cloudpickle
+
+
+def _pickled(part: object, copied: ModuleType | None, pickler: Any) -> bytes:
     """Pickle a part, with the code that it needs of the module `copied`."""
     with _pickling, contextlib.ExitStack() as stack:
-        if copied is not None and copied.__name__ not in cloudpickle.list_registry_pickle_by_value():
-            cloudpickle.register_pickle_by_value(copied)
-            stack.callback(cloudpickle.unregister_pickle_by_value, copied)
-        return bytes(cloudpickle.dumps(part))
+        if copied is not None and copied.__name__ not in pickler.list_registry_pickle_by_value():
+            pickler.register_pickle_by_value(copied)
+            stack.callback(pickler.unregister_pickle_by_value, copied)
+        return bytes(pickler.dumps(part))
 
 
 def _can_import(module: str) -> bool:

@@ -161,7 +161,12 @@ settings = [*sys.argv[1:], "data.source=part:numbers", "layout.stages=1", "layou
 first = tessera.train(None, settings)
 ray.init(address)
 in_memory = ray.data.from_items([{"text": f"number {number}"} for number in range(2000)])
-tessera.register("source", "numbers", lambda: ray.init(address) and (row["text"] for row in in_memory.iter_rows()))
+
+def rows():
+    ray.init(address)
+    return (row["text"] for row in in_memory.iter_rows())
+
+tessera.register("source", "numbers", rows)
 assert tessera.train(None, settings).losses == first.losses
 print(in_memory.count())
 """
