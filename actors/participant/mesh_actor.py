@@ -283,6 +283,10 @@ class MeshActor:
 
     def on_disk(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call a function of `node_folders.py` on this node. Unlike a task, that also works while the node drains."""
+        from actors.participant.storage.node_folders import read_copy
+
+        if function is read_copy:
+            self._process.stay_for_copy()
         return function(*arguments)
 
     def written_decisions(self, after: int) -> Sequence[ProvenDecision]:

@@ -81,6 +81,8 @@ NEWS_WAIT_S = DRIVER_LEASE_S / 2
 """How long a driver that has nothing to show waits in one call."""
 SLOW_CHECK_S = 2.0
 """The time between two looks at something that rarely changes, and is not urgent."""
+COPY_PAUSE_S = 10.0
+"""After this time without a read, the copy of a checkpoint is taken to need nothing more from this process."""
 MAX_LAUNCH_S = 600.0
 """Time from the creation of this process to `start`. The driver gives up earlier, so less time ends slow launches. With
 more, processes stay longer after a driver that has died."""
@@ -135,6 +137,7 @@ class ParticipantProcess:
         self._runtime: ParticipantRuntime | None = None
         self._gateways: GatewaySocket | None = None
         self._polled_at = time.monotonic()
+        self._stays_until = 0.0
         self._tasks: list[asyncio.Task[None]] = []
         self._is_warned = False
         self._report_problem = ""
@@ -311,8 +314,7 @@ class ParticipantProcess:
         self._tasks.append(asyncio.create_task(self._watch(runtime)))
         self._tasks.append(asyncio.create_task(self._watch_processors(runtime)))
         self._tasks.append(asyncio.create_task(self._wait_for(room, runtime)))
-        renews = keep_claim(self._spec, lambda: (self._driver_is_gone or spec.mesh.joins) and runtime.keeps_report)
-        self._tasks.append(asyncio.create_task(renews))
+        self._tasks.append(asyncio.create_task(keep_claim(self._spec, lambda: self._renews_claim(runtime))))
         if self._waits_for_ticket:
             self._tasks.append(asyncio.create_task(self._follow_into_lan(runtime)))
         if self._spec.preemption_notice != "none":
@@ -328,6 +330,15 @@ class ParticipantProcess:
         if spec.rendezvous:
             file = Rendezvous(spec.rendezvous, spec.run_id)
             self._tasks.append(asyncio.create_task(keep_rendezvous(file, runtime.gossip, spec.name, self._log.add)))
+
+    def _renews_claim(self, runtime: ParticipantRuntime) -> bool:
+        """A run that has lost its Ray head must not keep the next start of its command out of the store."""
+        has_head = time.monotonic() < runtime.lease_until
+        return has_head and (self._driver_is_gone or self._spec.mesh.joins) and runtime.keeps_report
+
+    def stay_for_copy(self) -> None:
+        """Do not end while checkpoints are read from this disk: a node that drains goes with its last process."""
+        self._stays_until = time.monotonic() + COPY_PAUSE_S
 
     async def _follow_into_lan(self, runtime: ParticipantRuntime) -> None:
         """Listen in the local network once another member does: this one may have been away when a ticket was made."""
@@ -376,7 +387,7 @@ class ParticipantProcess:
         """Write the report if no driver does, and end the process after the run."""
         reporter = FallbackReporter(self._spec)
         lifetime = ProcessLifetime(time.monotonic())
-        while not lifetime.is_over(runtime, time.monotonic()):
+        while not lifetime.is_over(runtime, time.monotonic()) or time.monotonic() < self._stays_until:
             is_watched = runtime.log.ended_at is None and not self._driver_is_gone
             await asyncio.sleep(SLOW_CHECK_S if is_watched else CHECK_INTERVAL_S)
             if self._driver_is_gone:

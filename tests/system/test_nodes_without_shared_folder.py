@@ -41,7 +41,8 @@ def kept(node):
     return {path.parent.name for path in node.disk.glob("state/tessera/checkpoints/*/*/t*/manifest.json")}
 
 
-def test_after_the_head_and_its_disk_are_lost_the_same_line_continues_and_delivers_the_model(tmp_path):
+@pytest.mark.parametrize("nodes_come_late", [False, pytest.param(True, marks=pytest.mark.large)])
+def test_after_the_head_and_its_disk_are_lost_the_same_line_continues_and_delivers_the_model(tmp_path, nodes_come_late):
     output = tmp_path / "output"
     log = tmp_path / "log"
     settings = [*EXACT, f"train.steps={STEPS}", f"telemetry.output={output}"]
@@ -62,8 +63,11 @@ def test_after_the_head_and_its_disk_are_lost_the_same_line_continues_and_delive
         shutil.rmtree(output)
 
         survivor = max(nodes, key=lambda node: max(kept(node)))  # it has a copy of the other node's stage
+        if nodes_come_late:
+            second = tessera(cluster, log, *line)
+            wait_for(lambda: "waiting for" in log.read_text(), "the wait for nodes", of=second)
         nodes = [cluster.add(wait=False), cluster.add(disk_of=survivor)]
-        said = assert_ends_well(tessera(cluster, log, *line), log)
+        said = assert_ends_well(second if nodes_come_late else tessera(cluster, log, *line), log)
         assert f"The nodes had step {newest} " in said
         [store] = (output / "models").iterdir()
         assert good(store)[0] == f"t0001-c{STEPS:010d}" and len(good(store)) == 3

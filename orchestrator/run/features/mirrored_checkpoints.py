@@ -19,12 +19,15 @@ from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.cluster.connection import is_cluster_gone
+from orchestrator.run.elastic.supervisor import is_supervised
+from orchestrator.run.ending.errors import RestartNeededError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.mirror.actor import DRIVER_LEASE_S
-from orchestrator.run.mirror.collecting import collect_own, own_folder
+from orchestrator.run.mirror.collecting import collect_own, has_later_step, own_folder
 from orchestrator.run.mirror.control import find_mirror, start_mirror, wait_for_mirror
+from orchestrator.run.mirror.disks import ParticipantDisk
 from orchestrator.run.participants.calls import answers_in_time
 
 START_S = 180.0
@@ -70,7 +73,10 @@ class MirroredCheckpoints(Feature):
         return self._config
 
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
-        """Check that the mirror has the driver's folder. Raises CannotStartError."""
+        """Check that the mirror has the driver's folder, and that the launch gives up no step that its nodes have.
+
+        Raises CannotStartError, and RestartNeededError.
+        """
         copies = config.checkpoint.copies
         if not copies:
             return
@@ -84,6 +90,10 @@ class MirroredCheckpoints(Feature):
                     f"The Ray node of this command cannot write to {origin}, so the model would be lost. Choose a "
                     "folder that Ray's processes on this machine see, too."
                 )
+            is_first = not (config.checkpoint.is_restart or self.context.is_checkpoint_named)
+            nodes = [ParticipantDisk(actor) for actor in self.context.actors()]
+            if is_first and is_supervised(config, has_own_cluster=False) and has_later_step(config, nodes):
+                raise RestartNeededError("nodes have come back with a later checkpoint")
 
     def status(self, status: MeshStatus) -> None:
         """Tell the user if the driver's folder takes no checkpoints."""

@@ -175,7 +175,8 @@ class LaunchCopies:
                     data[path] = partial(_has_blocks, file, index.block_bytes)
         threads = ThreadPoolExecutor(FILES_AT_ONCE, thread_name_prefix="mirror")
         try:
-            list(threads.map(self._take_data, data, data.values()))
+            paths = sorted(data, key=lambda path: path.rpartition("-")[2])  # by number, so all nodes are read at once
+            list(threads.map(self._take_data, paths, map(data.__getitem__, paths)))
         finally:
             threads.shutdown(cancel_futures=True)
         if missing := missing_files(store, manifest):
