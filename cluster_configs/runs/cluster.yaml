@@ -27,6 +27,6 @@ telemetry:
   # A folder on the machine where the command or the job runs. The working folder of a job is temporary.
   output: ~/tessera
 checkpoint:
-  # In ~/tessera/models/, if all nodes share that folder. Otherwise the run warns, and keeps its model only with a url:
+  # The model is kept in ~/tessera/models/, also if the nodes do not share that folder. For a bucket, set a url.
   keep_model: true
   # url: s3://bucket/folder
