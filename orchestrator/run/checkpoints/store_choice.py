@@ -43,7 +43,7 @@ def with_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
     `checkpoint.keep_model` stays set only if the folder is chosen here. The config has its data fingerprint.
     Raises ConfigError if the folder for models cannot be read, or if a run on another machine saves to the store.
     """
-    config = with_one_spelling(config)
+    config = with_one_spelling(_with(config, copies=""))  # a config from a checkpoint names those of its own launch
     settings = config.checkpoint
     if not config.site.starts_all:  # sites share no folder, and all begin with one checkpoint
         if settings.keep_model and not settings.url and config.site.manages:

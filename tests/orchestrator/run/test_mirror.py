@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import shutil
 from dataclasses import replace
 
@@ -22,6 +23,9 @@ from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part
 from orchestrator.config.loading import as_yaml, command_defaults, load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.checkpoints.store_choice import with_store
+from orchestrator.run.local.active_runs import ActiveRun
+from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.mirror import collecting
 from orchestrator.run.mirror.copying import LaunchCopies, find_sources
 from tests.integration.nodes import Node
@@ -207,6 +211,12 @@ def test_a_launch_learns_of_a_later_step_on_nodes_that_have_come_back_since_its_
     assert not has_later_step(10), "it is not whole"
 
 
+def test_a_config_that_was_taken_from_a_checkpoint_does_not_name_the_copies_of_that_launch(scene):
+    config = scene.config()
+    config = replace(config, checkpoint=replace(config.checkpoint, copies="first.1"))
+    assert not with_store(config, scene.said.append).checkpoint.copies
+
+
 def test_train_keeps_its_model_unless_it_is_told_not_to():
     def keeps(command, *settings):
         defaults = command_defaults(command, [setting.partition("=")[0] for setting in settings])
@@ -214,3 +224,13 @@ def test_train_keeps_its_model_unless_it_is_told_not_to():
 
     assert keeps("train") and keeps("train", "train.on_stage_lost=rollback")
     assert not keeps("train", "checkpoint.keep_model=false") and not keeps("simulate")
+
+
+def test_after_a_lost_head_a_command_would_attach_to_its_newest_run(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(ActiveRun, "check_reachable", lambda note: None)  # the new head has the same address
+    config = load(None, [])
+    for written_at, run_id in enumerate(("job-b", "job-a", "job-c", "job-ab")):
+        note = ActiveRun(run_id, "127.0.0.1:1", "", 0, settings=command_settings(config)).write()
+        os.utime(note, (written_at, written_at))
+    assert orphaned_run(config).run_id == "job-ab"
