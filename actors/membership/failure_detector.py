@@ -135,6 +135,16 @@ class FailureDetector:
         if is_first and context.rng.random() * context.member_count < confirmers:
             self.prober.start(subject)
 
+    def on_silent_node(self, subject: str) -> None:
+        """Shorten a suspicion that this member's own probe has confirmed. The driver repeats its word until then."""
+        suspicion = self._context.suspicions.get(subject)
+        if suspicion is None or not suspicion.confirmed_locally:
+            self.prober.start(subject, hinted=True)
+            return
+        suspicion.is_node_silent = True
+        suspicion.deadline = self._deadline_of(suspicion)
+        self._next_at = None
+
     def _open_suspicion(self, statement: FailureStatement) -> Suspicion:
         context = self._context
         subject = statement.subject
@@ -173,7 +183,7 @@ class FailureDetector:
         suspicion = context.suspicions.get(subject)
         if suspicion is None:
             return
-        suspicion.confirmed_locally = suspicion.last_ping_sent = False
+        suspicion.confirmed_locally = suspicion.last_ping_sent = suspicion.is_node_silent = False
         suspicion.since = context.now
         suspicion.deadline = context.now + context.profile.suspicion_s * context.profile.max_suspicion_factor
         self._next_at = None
@@ -196,7 +206,7 @@ class FailureDetector:
         context = self._context
         profile = self._context.profile
         isolated = self.prober.last_ack_at < suspicion.since and context.member_count > 2
-        if isolated and Evidence.REFUSED not in suspicion.reporters.values():
+        if isolated and not suspicion.is_node_silent and Evidence.REFUSED not in suspicion.reporters.values():
             # No member answers, so this member's own link may be at fault: wait for the longest suspicion.
             suspicion.deadline = suspicion.since + profile.suspicion_s * profile.max_suspicion_factor
             if context.now < suspicion.deadline:

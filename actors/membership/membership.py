@@ -27,6 +27,7 @@ from actors.membership.state.events import (
     Join,
     Leave,
     LinkBroken,
+    NodeSilent,
     Received,
     Revoke,
     Tick,
@@ -225,6 +226,9 @@ class Membership:
             case Hint(peer, reason):
                 if self._table.is_live(peer) and self._prober.start(peer, hinted=True):
                     self._context.report(MemberProbed(self._context.name_of(peer), peer, reason))
+            case NodeSilent(peer):
+                if self._table.is_live(peer):
+                    self._detector.on_silent_node(peer)
             case Join(addresses):
                 self._rejoin.join(tuple(one for one in addresses if one not in self.record.addresses))
             case Update(changes):

@@ -6,7 +6,7 @@ import asyncio
 import json
 import logging
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
@@ -129,6 +129,11 @@ class GossipDriver:
     def hint(self, peer: str, reason: str) -> None:
         """Probe a peer at once, because another part of the participant suspects it."""
         self._handle(events.Hint(peer, reason))
+
+    def nodes_silent(self, names: Collection[str]) -> None:
+        """Take the driver's word that the nodes of these members do not answer at all."""
+        for peer in [peer for peer in self.core.live if self.name_of(peer) in names]:
+            self._handle(events.NodeSilent(peer))
 
     def update(self, **changes: Any) -> None:
         """Change this member's record: stage, addresses, capacity, throughput or state."""

@@ -204,6 +204,10 @@ class MeshActor:
         self._is_stopping = True
         self._call(lambda: self._process.interrupt(reason))
 
+    def nodes_silent(self, names: list[str]) -> None:
+        """Take the driver's word that no process answers on the nodes of these participants."""
+        self._call(lambda: self._process.nodes_silent(names))
+
     def revoke(self, statements: list[bytes]) -> None:
         """Revoke invitations; the run's owner has signed each statement."""
         self._call(lambda: self._process.revoke(statements))

@@ -513,6 +513,11 @@ class ParticipantProcess:
         else:
             self._end_process()
 
+    def nodes_silent(self, names: list[str]) -> None:
+        """See `GossipDriver.nodes_silent`."""
+        if self._runtime is not None:
+            self._runtime.gossip.nodes_silent(names)
+
     def revoke(self, statements: list[bytes]) -> None:
         """Revoke invitations; the run's owner has signed each statement."""
         _opened(self._runtime).revoke(statements)

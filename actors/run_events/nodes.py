@@ -46,13 +46,10 @@ class NodeTaken(RunEvent):
 class RunningSmaller(RunEvent):
     """The run has fewer participants than it wants, and the cluster has no room for more."""
 
-    participants: int
+    lacking: int
     wanted: int
     needs: str
-    template = (
-        "the Ray cluster has room for {participants} of {wanted} participants, and the run grows when it has more. "
-        "Each needs {needs} on one node"
-    )
+    template = "the Ray cluster has no room yet for {lacking} of {wanted} participants. Each needs {needs} on one node"
 
 
 @event("node")

@@ -157,6 +157,7 @@ class Telemetry:
     def phase(self, text: str) -> None:
         """Show what is done before training starts."""
         self._report.waiting = text
+        self._tell(self._report.incidents.advance)  # a restart may wait for long, and has a cause to tell
         self._each(lambda sink: sink.phase(text))
 
     def commit(self, record: CommitRecord) -> None:

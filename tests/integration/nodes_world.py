@@ -251,6 +251,10 @@ class NodesWorld:
         for action in actions:
             self.world.trace.add(self.world.now, "driver", action)
             self._carry_out(action)
+        missed = [one for one in seen.participants if 1.5 < one.silent_s < 15]
+        if silent := [one.name for one in missed if not self._reaches_head(self.nodes[int(one.node)])]:
+            for one in filter(self._answers, self.started.values()):
+                one.home.inside(one.home.runtime.gossip.nodes_silent, silent)
         for start, (due, names) in list(self.starting.items()):
             if self.now >= due:
                 del self.starting[start]

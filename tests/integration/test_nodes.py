@@ -39,6 +39,13 @@ def test_the_loss_of_a_node_with_half_of_the_voters_needs_no_restart(tmp_path):
     assert (outcome.members, outcome.restarts) == ([0, 1], [])
 
 
+@pytest.mark.parametrize(("kind", "is_given_up"), [("freeze", True), ("cut-head", False), ("cut-mesh", False)])
+def test_a_short_silence_ends_a_membership_only_if_peers_and_driver_both_miss_the_node(tmp_path, kind, is_given_up):
+    world = NodesWorld(8, tmp_path, 1, 3, steps=15)
+    world.play([Happening(2, kind, (0,), 3.5)])
+    assert (max(decision.view_number for decision in world.world.invariants.decisions.values()) > 1) is is_given_up
+
+
 def test_a_replaced_participant_that_returns_is_one_too_many(tmp_path):
     world = NodesWorld(4, tmp_path, 1, 3, steps=90, nodes=4)
     world.nodes[0].verdict_s = 60.0

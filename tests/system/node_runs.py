@@ -83,9 +83,12 @@ class NodeRun:
         return done.stdout
 
     def stop_and_compare(self):
-        """Stop the run, check its losses against the reference and its signed records, and return its report."""
         self.tessera("stop", RUN, "--address", self._address)
         assert self.process.wait(HANGS_S) == (0 if self._is_job else 130)
+        return self.compare()
+
+    def compare(self):
+        """Check the ended run against the reference and against its signed records, and return its report."""
         report = json.loads((self.output / RUN / "report.json").read_text())
         steps = report["steps"]
         assert [step["step"] for step in steps] == list(range(len(steps)))

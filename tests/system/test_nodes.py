@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from benchmarks.testbed.nodes import ray_nodes
-from tests.system.conftest import ROOT
+from tests.system.conftest import HANGS_S, ROOT
 from tests.system.node_runs import node_run
 
 pytestmark = pytest.mark.system
@@ -45,7 +45,7 @@ def test_replicas_go_on_when_nodes_die_one_by_one_and_a_new_node_is_taken(tmp_pa
             run.trains_with(2)
             assert run.stop_and_compare()["totals"]["steps_lost"] == 0
             assert not run.events("RunRestarted")
-            assert "the Ray cluster has room for 2 of 3 participants" in run.text
+            assert "no room yet for 1 of 3 participants" in run.text
 
 
 def test_the_last_replica_saves_the_run_when_two_of_three_die_at_once(tmp_path):
@@ -113,3 +113,18 @@ def test_rays_autoscaler_starts_the_nodes_that_a_job_asks_for(tmp_path):
         run.trains_with(2)
         assert len(run.events("NodeTaken")) == 1
         run.stop_and_compare()
+
+
+def test_a_new_driver_repairs_what_has_died_without_one_and_the_run_finishes(tmp_path):
+    """The lost node had half of the participants, so the run is paused when the driver attaches."""
+    settings = ["layout.stages=1", "layout.replicas=2", "train.steps=40"]
+    with ray_nodes(tmp_path / "cluster") as cluster:
+        nodes = [cluster.add() for _ in range(2)]
+        with node_run(cluster, tmp_path / "out", *settings) as run:
+            run.trains_with(2)
+        nodes[0].kill()
+        cluster.add()
+        with node_run(cluster, tmp_path / "out", *settings) as run:
+            assert run.process.wait(HANGS_S) == 0
+            assert run.events("DriverAttached")
+            assert len(run.compare()["steps"]) == 40

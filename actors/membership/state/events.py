@@ -47,6 +47,13 @@ class Hint:
 
 
 @dataclass(slots=True)
+class NodeSilent:
+    """The run's driver reaches this member, but no process of a peer's node. So that peer is not merely busy."""
+
+    peer: str
+
+
+@dataclass(slots=True)
 class Join:
     """Find the mesh through these addresses (each `kind:rest`).
 
@@ -85,7 +92,7 @@ class Tick:
     """Members to which a message costs no new connection and no relay; none if all cost the same."""
 
 
-Event = Received | LinkBroken | Unreachable | Hint | Join | Update | Leave | Revoke | Tick
+Event = Received | LinkBroken | Unreachable | Hint | NodeSilent | Join | Update | Leave | Revoke | Tick
 
 # Effects
 

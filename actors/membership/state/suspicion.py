@@ -40,6 +40,7 @@ class Suspicion:
         "deadline",
         "hinted",
         "incarnation",
+        "is_node_silent",
         "last_ping_sent",
         "reporters",
         "since",
@@ -60,6 +61,8 @@ class Suspicion:
         """The ping before the deadline was sent."""
         self.hinted = False
         """A broken link or another part of the participant supports the suspicion; counts as one confirmation."""
+        self.is_node_silent = False
+        """See `NodeSilent`. That is as good as a refused connection."""
         self.subject_informed_at = -math.inf
         """When the subject last got the statement to refute."""
 
@@ -72,5 +75,7 @@ class Suspicion:
 
     def duration(self, profile: MembershipProfile, others: int) -> float:
         """Seconds from `since` to the death, with the confirmations so far."""
+        if self.is_node_silent:
+            return profile.refused_suspicion_s
         refused = sum(evidence is Evidence.REFUSED for evidence in self.reporters.values())
         return suspicion_time(profile, max(1, len(self.reporters)) + self.hinted, refused, others)

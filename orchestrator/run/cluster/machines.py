@@ -14,6 +14,7 @@ from ray._private.state import available_resources_per_node, state  # developer 
 from ray.util.placement_group import PlacementGroup, placement_group, placement_group_table, remove_placement_group
 
 from actors.interface.shard_needs import ShardNeeds, counted
+from actors.transport.connections.address import join_address
 from orchestrator.config.run_config import ConfigError
 
 MAX_LISTED = 8
@@ -40,6 +41,8 @@ class Machine:
     """What is free of Ray's custom resources."""
     labels: Mapping[str, str] = field(default_factory=dict, compare=False)
     is_draining: bool = False
+    raylet: str = field(default="", compare=False)
+    """The `host:port` of Ray's process on it."""
 
     def has_kind_of(self, needs: ShardNeeds) -> bool:
         """Whether it has the labels and the custom resources that a participant asks for."""
@@ -102,6 +105,7 @@ def machines() -> list[Machine]:
             name = address if host == address else f"{host}, {address}"
             machine = Machine(name, cpus, gpus, free_cpus, free_gpus, node["NodeID"], left.get("memory", 0.0))
             custom = {kind: left.get(kind, 0.0) for kind in total}
+            machine = replace(machine, raylet=join_address(address, node["NodeManagerPort"]))
             is_draining = machine.node_id in draining
             found.append(replace(machine, free_resources=custom, labels=node["Labels"], is_draining=is_draining))
     return found

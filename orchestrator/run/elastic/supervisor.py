@@ -38,6 +38,7 @@ from orchestrator.run.elastic.observation import (
 )
 from orchestrator.run.elastic.recovery import Recovery
 from orchestrator.run.elastic.restart import with_replicas
+from orchestrator.run.elastic.silence import SilentNodes
 from orchestrator.run.ending.errors import RestartNeededError, RunFailedError, StopRequestedError
 from orchestrator.run.monitoring.monitor import PolledParticipant
 from orchestrator.run.participants.launcher import LaunchedParticipant, end_participants
@@ -48,6 +49,11 @@ from orchestrator.telemetry.telemetry import Telemetry
 
 NODES_INTERVAL_S = 1.0
 """The time between two looks at Ray's nodes."""
+
+# A silent node is reported to this many participants, until gossip would have given up on it by itself.
+WITNESSES = 3
+REPORTED_S = 15.0
+
 SMALLER_S = 3.0
 """A lack of room is reported when it has lasted this long."""
 
@@ -79,6 +85,7 @@ class Supervisor:
         self._needs = participant_spec(config, "", None, 0).needs
         self._growth = Growth(layout, config.train.num_microbatches)
         self._demand = Demand(self._needs)
+        self._silent_nodes = SilentNodes()
         self._machines: list[Machine] = []
         self._looked_at = 0.0
         self._lacking = (0, 0.0)
@@ -114,6 +121,7 @@ class Supervisor:
             self._machines = machines()
         self._status = status or self._status
         seen = Observation(self._nodes(), [_state(one, now) for one in polled], status)
+        self._report_silent_nodes(seen, polled)
         for event, node in self._newcomers.news():
             self._telemetry.report(event)
             if isinstance(event, NewcomerFailed):
@@ -130,6 +138,15 @@ class Supervisor:
     def _nodes(self) -> dict[str, NodeState]:
         return {one.node_id: NodeState(_name(one), one.room_for(self._needs)) for one in self._machines}
 
+    def _report_silent_nodes(self, seen: Observation, polled: Sequence[PolledParticipant]) -> None:
+        """Tell some participants. Each checks for itself, and gossip spreads the verdict."""
+        missed = [one for one in seen.participants if 0 < one.silent_s < REPORTED_S]
+        raylets = {machine.node_id: machine.raylet for machine in self._machines}
+        silent = self._silent_nodes.among({one.node: raylets[one.node] for one in missed if one.node in raylets})
+        if names := [one.name for one in missed if one.node in silent or one.node not in raylets]:
+            for witness in [one for one in polled if one.is_answering][:WITNESSES]:
+                witness.launched.actor.nodes_silent.remote(names)
+
     def _tell_of_room(self, now: float) -> None:
         lacking = self._growth.lacking
         if lacking != self._lacking[0]:
@@ -137,8 +154,7 @@ class Supervisor:
         elif lacking != self._told_lacking and now - self._lacking[1] >= SMALLER_S:
             self._told_lacking = lacking
             if lacking:
-                wanted = self._growth.wanted
-                self._telemetry.report(RunningSmaller(wanted - lacking, wanted, str(self._needs)))
+                self._telemetry.report(RunningSmaller(lacking, self._growth.wanted, str(self._needs)))
 
     def _carry_out(self, action: Action, polled: Sequence[PolledParticipant]) -> None:
         assert self._newcomers is not None

@@ -10,6 +10,7 @@ from actors.interface.status import MeshStatus
 from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted
 from actors.run_events.membership import MemberJoined, MemberLeft
+from actors.run_events.nodes import NodeLost, RunRestarted
 from actors.run_events.participant import LeaveAnnounced, ProcessRestarted, StageRequested, StageServed
 from actors.run_events.planning import ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished
@@ -135,6 +136,11 @@ class Arrivals:
                 self._left(at, name, certainly=True)
             case ParticipantLeft():
                 self._left(at, reporter, certainly=True)
+            case NodeLost(participants=gone) | RunRestarted(participants=gone):  # that notice tells the rest
+                for name in gone:
+                    for unfinished in (self._joins.pop(name, None), self._leaves.pop(name, None)):
+                        if unfinished is not None and unfinished.ended is None:
+                            self._history.remove(unfinished)
             case RunFinished():
                 self._history.is_over = True
             case _:
