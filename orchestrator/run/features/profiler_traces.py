@@ -87,8 +87,9 @@ class ProfilerTraces(Feature):
         ranks = {one.spec.name: one.spec.local.world_size for one in workers}
         delivered = dict.fromkeys(ranks, 0)
         problems: dict[str, str] = {}
+        others = [one for one in self.context.participants if one.spec.name not in ranks]  # they have only updated
         while True:
-            for participant in list(self.context.participants):
+            for participant in (*workers, *others):
                 name = participant.spec.name
                 if name not in problems:
                     try:

@@ -18,7 +18,10 @@ MAX_STAGES_NAMED = 8
 def layout_lines(config: RunConfig) -> list[str]:
     """Return layout, parallelism, compute type and codec of a run whose participants all start here."""
     layout = config.layout
-    lines = [f"Layout: {counted(layout.stages, 'stage')} x {counted(layout.replicas, 'replica')} ({_cut(config)})."]
+    size = f"{counted(layout.stages, 'stage')} x {counted(layout.replicas, 'replica')}"
+    if layout.max_replicas > layout.replicas:
+        size += f", growing to {layout.stages * layout.max_replicas} participants"
+    lines = [f"Layout: {size} ({_cut(config)})."]
     places = defaultdict(list)
     for spec in initial_specs(config):
         places[_ranks(spec.local, config)].append((spec.stage.index, spec.replica))

@@ -21,6 +21,7 @@ from orchestrator.run.preparation.layout_summary import layout_lines
             ["layout.stages=3", "codec.overrides=[{who: boundary-1, forward: int4}]"],
             ["int8 gradients) at 0→1; quantized (int4 activations, int8 gradients) at 1→2"],
         ),
+        (["layout.max_replicas=4"], ["2 replicas, growing to 8 participants"]),
         (["layout.stages=1"], ["1 stage x", "Codec between stages: none"]),
     ],
 )
