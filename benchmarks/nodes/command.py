@@ -31,14 +31,14 @@ PARTS = {
     f"{part.contender}_{part.scenario}": part
     for part in (
         Part(Contender.TESSERA, "kill", 80),
-        Part(Contender.RAY_TRAIN, "kill", 160),
+        Part(Contender.RAY_TRAIN, "kill", 170),
         Part(Contender.TORCHFT, "kill", 70),
-        Part(Contender.TESSERA, "freeze", 90),
-        Part(Contender.RAY_TRAIN, "freeze", 170),
+        Part(Contender.TESSERA, "freeze", 60),
+        Part(Contender.RAY_TRAIN, "freeze", 130),
         *(Part(contender, "churn", round(workload.CHURN_S) + 20) for contender in Contender),
-        Part(Contender.TESSERA, "drain", 70),
+        Part(Contender.TESSERA, "drain", 75),
     )
-} | {"reference": Part(Contender.TESSERA, "reference", 30)}
+} | {"reference": Part(Contender.TESSERA, "reference", 25)}
 
 
 def options(command: argparse.ArgumentParser) -> None:
@@ -55,9 +55,10 @@ def options(command: argparse.ArgumentParser) -> None:
 def _measure(part: Part, folder: Path, given: argparse.Namespace) -> Timeline:
     if part.scenario == "reference":
         return runs.reference(folder)
+    freezes = max(2, given.repeats - 1)  # the control needs longest for these
     scenario = {
         "kill": partial(runs.single_losses, kind=EventKind.KILL, count=given.repeats),
-        "freeze": partial(runs.single_losses, kind=EventKind.FREEZE, count=given.repeats),
+        "freeze": partial(runs.single_losses, kind=EventKind.FREEZE, count=freezes),
         "churn": partial(runs.churn, seed=given.seed),
         "drain": partial(runs.warnings),
     }[part.scenario]

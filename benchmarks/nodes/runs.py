@@ -195,7 +195,7 @@ def single_losses(run: Run, kind: EventKind, count: int) -> None:
         if index:
             run.add_node()
             run.wait_for_new_steps(SETTLING_STEPS, MAX_NODES)
-        positions = positions or list(workload.STEPS_AFTER_CHECKPOINT)
+        positions = positions or list(workload.STEPS_AFTER_CHECKPOINT[: count - index])
         run.wait_for_new_steps(1, MAX_NODES)
         run.wait(lambda: steps_after_checkpoint() in positions, "the step of a loss")  # noqa: B023
         positions.remove(steps_after_checkpoint())
