@@ -16,6 +16,8 @@ ABSENT_S = 8.0
 process only restarts gets one too."""
 SETTLE_S = 5.0
 """A newcomer reserves its own room when it has started. Until Ray shows that, its node seems to have more room."""
+VERDICT_S = 10.0
+"""Ray may report an actor's death before the driver sees that its node is dead. Within this time, that is one loss."""
 AFTER_NOTICE_S = 20.0
 """A node gets no newcomer for this long after the end that it was warned of. Ray needs the time to notice that end."""
 
@@ -39,6 +41,8 @@ class Growth:
         self._node_names: dict[str, str] = {}
         self._going: set[str] = set()
         """The participants whose end is accounted for."""
+        self._just_died: dict[tuple[str, str], float] = {}
+        """(Node, participant) -> when the participant was found dead on a node that seemed alive."""
         self._started_at: dict[str, float] = {}
         """When each node has last had a participant that was starting."""
 
@@ -69,6 +73,12 @@ class Growth:
     def note(self, now: float, seen: Observation) -> Iterator[Action]:
         """Take note of who has gone or will go, and yield what the user should know."""
         lost: dict[str, list[str]] = {}
+        for (node, name), died_at in list(self._just_died.items()):
+            if now - died_at > VERDICT_S:
+                del self._just_died[node, name]
+            elif node not in seen.nodes:
+                del self._just_died[node, name]
+                lost.setdefault(node, []).append(name)
         for one in seen.participants:
             if one.name in self._going:
                 continue
@@ -86,14 +96,16 @@ class Growth:
             elif one.phase == RunPhase.FAILED:
                 yield ParticipantFailed(one.name, one.end_reason)
                 self.failed_on(now, one.node)
-            elif one.is_dead and not one.is_member:
-                self.failed_on(now, one.node)
-            elif not one.is_dead:
+            elif one.is_dead:
+                self._just_died[one.node, one.name] = now
+                if not one.is_member:
+                    self.failed_on(now, one.node)
+            else:
                 continue
             self._going.add(one.name)
         for node, names in lost.items():
             yield NodeLost(self._node_names.get(node, node), tuple(names))
-        used = {one.node for one in seen.participants}
+        used = {one.node for one in seen.participants} | {node for node, _ in self._just_died}
         self._node_names = {node: name for node, name in self._node_names.items() if node in used}
         self._node_names |= {node: seen.nodes[node].name for node in used & seen.nodes.keys()}
 
