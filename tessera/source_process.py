@@ -24,6 +24,7 @@ from unittest import mock
 from actors.interface.errors import reason
 from orchestrator.config.run_config import SLURM, RunConfig
 from orchestrator.data.config import DataConfig
+from orchestrator.output.working_folder import restore_working_folder
 from orchestrator.run.local.local_cluster import is_local_cluster, leave_cluster, use_loopback, worker_python_path
 from sharding.parts import PartError
 from tessera.sources import PREFIX, SourceWriter, written_source
@@ -44,6 +45,7 @@ def source_writer(command: str, config: RunConfig, program: Mapping[str, Any] | 
 def _written_here(data: DataConfig) -> Path:
     """Nobody has named the run's cluster. If the source calls `ray.init`, the run uses that one."""
     path = written_source(data)
+    restore_working_folder()
     ray: Any = sys.modules.get("ray")
     if ray is not None and ray.is_initialized():
         os.environ["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
@@ -58,6 +60,7 @@ def _written_apart(data: DataConfig, address: str, program: Mapping[str, Any] | 
         Path(folder, "request").write_bytes(pickle.dumps((data, address, program)))
         command = [sys.executable, "-P", "-m", __name__, folder]
         code = subprocess.run(command, env=os.environ | {"PYTHONPATH": worker_python_path()}, check=False).returncode
+        restore_working_folder()  # the source's tasks may have made the nodes unpack a job's folder
         if not Path(folder, "answer").exists():
             raise PartError(f"The process of the source {data.source.removeprefix(PREFIX)!r} has ended with {code}.")
         answer, trace = pickle.loads(Path(folder, "answer").read_bytes())

@@ -1,30 +1,44 @@
 """Keeps a process in its working folder when that is replaced by another one of the same name.
 
 Each Ray node deletes and unpacks a job's folder when it starts its first worker. If two nodes share Ray's temporary
-folder, the job's driver is left in a deleted one, where `os.getcwd` fails, and with it wandb and other libraries.
+folder, the job's driver is left in a deleted one, where `os.getcwd` fails, and with it Ray, wandb and other libraries.
+The folder's path is kept in the variable PWD, as a shell does, so that child processes find it too.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
+from pathlib import Path
 
 
-class WorkingFolder:
-    """Remembers the path of the present working folder."""
-
-    def __init__(self) -> None:
-        self._path = _present_path()
-
-    def restore(self) -> None:
-        """Enter the folder again if it was deleted and is back. Any thread may call it."""
-        if not _present_path():
-            with contextlib.suppress(OSError):  # it is not back yet
-                os.chdir(self._path)
-
-
-def _present_path() -> str:
+def restore_working_folder() -> None:
+    """Enter the working folder again if it was deleted and is back. Any thread may call it."""
     try:
-        return os.getcwd()
+        os.getcwd()
     except FileNotFoundError:
-        return ""
+        _enter(os.environ.get("PWD", ""))
+
+
+def remember_working_folder() -> None:
+    """Note the present folder. A program may have left the one in which its shell has started it."""
+    restore_working_folder()
+    with contextlib.suppress(FileNotFoundError):
+        os.environ["PWD"] = os.getcwd()
+
+
+@contextlib.contextmanager
+def working_in(folder: Path) -> Iterator[None]:
+    """Do what `contextlib.chdir` does, also if the working folder is being replaced."""
+    remember_working_folder()
+    _enter(str(folder))
+    try:
+        yield
+    finally:
+        _enter(os.environ.get("PWD", ""))
+
+
+def _enter(folder: str) -> None:
+    with contextlib.suppress(OSError):  # it is not back yet
+        os.chdir(folder)

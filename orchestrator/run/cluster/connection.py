@@ -17,6 +17,7 @@ from actors.interface.spec import NAMESPACE
 from actors.transport.connections.address import join_address, split_address
 from orchestrator.config.run_config import RunConfig
 from orchestrator.installation.import_path import ROOT
+from orchestrator.output.working_folder import restore_working_folder, working_in
 from orchestrator.run.cluster.address import ClusterUnreachableError as ClusterUnreachableError
 from orchestrator.run.cluster.address import host_and_port
 from orchestrator.run.ending.interrupts import handlers_kept
@@ -52,12 +53,13 @@ def connect_with_project(address: str, source: str, *, is_own: bool = False) -> 
     os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # accept a Ray job with a PYTHONPATH; the one below includes it
     is_prepared = is_own or (has_this_project(address) and REGISTERED not in os.environ)
     runtime_env = None if is_prepared else {"env_vars": worker_environment()}
-    with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working directory first
+    with working_in(ROOT):  # Ray's workers import from the driver's working directory first
         connect_to_ray(address, source, runtime_env=runtime_env)
 
 
 def disconnect() -> None:
     """Leave the Ray cluster. If its head has ended, that would take a minute which a scheduler does not grant."""
+    restore_working_folder()  # the nodes may have unpacked a job's folder meanwhile
     if is_cluster_gone():
         atexit.unregister(ray.shutdown)
         return

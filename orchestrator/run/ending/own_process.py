@@ -7,6 +7,7 @@ import signal
 import threading
 from types import FrameType
 
+from orchestrator.output.working_folder import remember_working_folder
 from sharding.devices import need_no_c_compiler
 from sharding.measurement.card_lists import complete_lists
 
@@ -24,6 +25,7 @@ _OWN_SIGTERMS: list[None] = []
 def prepare_own_process() -> None:
     """Let a warning stop this process like SIGTERM, and keep Ray from starting by itself. Ray is not imported yet."""
     os.environ.update(NO_AUTO_CONNECT)
+    remember_working_folder()
     complete_lists()
     need_no_c_compiler()
     if threading.current_thread() is threading.main_thread():

@@ -14,7 +14,7 @@ from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.cuts import first_era
 from orchestrator.ledger.genesis import Genesis
-from orchestrator.output.working_folder import WorkingFolder
+from orchestrator.output.working_folder import restore_working_folder
 from orchestrator.run.control.kept_changes import ChangeKeeper
 from orchestrator.run.features.averaging_advice import AveragingWatch
 from orchestrator.run.features.catching_up import CatchingUp
@@ -87,13 +87,13 @@ def _club_evaluations(context: DriverContext) -> Iterator[Feature]:
 class StaysInFolder(Feature):
     """Follows the working folder of a job when Ray unpacks it again."""
 
-    def __init__(self, context: DriverContext) -> None:
-        super().__init__(context)
-        self._folder = WorkingFolder()
-
     def status(self, status: MeshStatus) -> None:
         """Any node that starts a participant may have replaced it."""
-        self._folder.restore()
+        restore_working_folder()
+
+    def ended(self) -> None:
+        """So may one that was asked for its checkpoints."""
+        restore_working_folder()
 
 
 class LayoutSummary(Feature):

@@ -20,7 +20,7 @@ from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.data.lessons.scores import set_figures
 from orchestrator.output.shareable import shareable
-from orchestrator.output.working_folder import WorkingFolder
+from orchestrator.output.working_folder import restore_working_folder
 from orchestrator.telemetry.format.changes import shown_changes
 from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.incidents.evaluations import Evaluated
@@ -111,7 +111,6 @@ class WandbSink:
         self._changes = 0
         self._padding_share = 0.0
         """The number of the run's changes that were logged."""
-        self._working_folder = WorkingFolder()
         self._problem: OutputDelayedError | OutputFailedError | None = None
         self._thread = threading.Thread(target=self._work, name="tessera-wandb", daemon=True)
         self._thread.start()
@@ -284,7 +283,7 @@ class WandbSink:
         """Return wandb's run with these curves, or a new one for None."""
         import wandb
 
-        self._working_folder.restore()
+        restore_working_folder()
         answer_s = INIT_S if self._is_online else START_S
         timeouts = {"init_timeout": answer_s, "login_timeout": answer_s}
         settings = wandb.Settings(

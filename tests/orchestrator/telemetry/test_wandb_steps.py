@@ -134,6 +134,7 @@ import threading
 unpacked = folder.parent / "unpacked"
 unpacked.mkdir()
 os.chdir(unpacked)
+os.environ["PWD"] = str(unpacked)
 is_replaced = threading.Event()
 work = wandb_sink.WandbSink._work
 wandb_sink.WandbSink._work = lambda sink: is_replaced.wait() and work(sink)

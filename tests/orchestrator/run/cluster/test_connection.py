@@ -186,3 +186,17 @@ def test_the_reason_of_ray_is_one_sentence(
     with grpc_server(CLUSTER_ID_METHOD, code) as port, pytest.raises(ClusterUnreachableError) as error:
         connect_to_ray(f"127.0.0.1:{port}", "ray.address")
     assert str(error.value).endswith(end)
+
+
+def test_a_driver_connects_again_after_a_node_has_unpacked_its_jobs_folder_anew(tmp_path, monkeypatch) -> None:
+    unpacked = tmp_path / "unpacked"
+    unpacked.mkdir()
+    monkeypatch.chdir(unpacked)
+    for name in ("PWD", "RAY_OVERRIDE_JOB_RUNTIME_ENV"):
+        monkeypatch.setenv(name, "")
+    monkeypatch.setattr(connection, "connect_to_ray", lambda *_, **__: None)
+    for _ in range(2):
+        connection.connect_with_project("127.0.0.1:1", "ray.address")
+        assert os.getcwd() == str(unpacked)
+        unpacked.rmdir()
+        unpacked.mkdir()
