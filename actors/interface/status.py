@@ -168,6 +168,8 @@ class PollAnswer:
     """Whether it is in the committed view."""
     view: int = -1
     """The number of its committed view; -1 before it has one."""
+    is_at_fault: bool = False
+    """Whether it has failed with an error of its own, and not with the whole run."""
 
     @property
     def has_news(self) -> bool:

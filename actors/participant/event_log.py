@@ -138,6 +138,8 @@ class EventLog:
         """Number of the newest event. It begins at the clock, so that it is above the numbers of earlier processes."""
         self.ended_at: float | None = None
         """When the run ended here, on the monotonic clock in seconds; None before."""
+        self.is_at_fault = False
+        """Whether this participant has had an error of its own."""
         self._failure = ""
         """Why the run ended here before it began."""
         self.damaged_checkpoint: tuple[int, int] | None = None
@@ -189,6 +191,7 @@ class EventLog:
             decisions,
             stage=-1 if protocol is None else protocol.context.me.stage,
             is_member=protocol is not None and protocol.is_admitted,
+            is_at_fault=self.is_at_fault and bool(self.failure(protocol)) and not self._stopped,
             view=-1 if protocol is None else protocol.context.view.number,
         )
 

@@ -14,7 +14,7 @@ POLL_INTERVAL_S = 0.25
 SUCCESSOR_S = 30.0
 """The time in which a successor has to show up in the mesh. After it, the cluster is taken to have no room for one."""
 
-# The time that is kept for a checkpoint: at least half of the notice, and more for a large stage.
+# The time that is kept for a checkpoint: at least half of the notice, and more for a large stage or a slow step.
 SAVE_S = 10.0
 SAVE_BYTES_PER_S = 200e6
 
@@ -29,15 +29,20 @@ async def leave_in_time(runtime: ParticipantRuntime, notice_s: float, why: str) 
     runtime.log.add(NodeEnding(runtime.spec.name, why, max(0, round(notice_s))))
     runtime.leave(why)
     while runtime.log.ended_at is None:
-        if _is_last_replica(runtime):
-            save_s = SAVE_S + stage_bytes(runtime.spec.model, runtime.spec.stage) / SAVE_BYTES_PER_S
-            patience_s = notice_s - max(notice_s / 2, save_s)
+        if runtime.spec.checkpoint.url and _is_last_replica(runtime):
+            patience_s = notice_s - max(notice_s / 2, _save_s(runtime))
             if not _has_successor(runtime):
                 patience_s = min(patience_s, SUCCESSOR_S)
             if clock() - warned_at >= patience_s:
                 runtime.stop(RESTART, save=True)
                 return
         await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def _save_s(runtime: ParticipantRuntime) -> float:
+    """The shards first finish the passes that they were given, which may be most of a step."""
+    step_s = runtime.log.records[-1].seconds if runtime.log.records else 0.0
+    return SAVE_S + step_s + stage_bytes(runtime.spec.model, runtime.spec.stage) / SAVE_BYTES_PER_S
 
 
 def _staying(runtime: ParticipantRuntime) -> set[str]:

@@ -93,6 +93,8 @@ ROOM_QUIET_S = 5.0
 ROOM_TIMEOUT_S = 600.0
 """After this time without room for its shards, a participant gives up. With less time, a participant is lost to another
 program's short use of its GPU; with more, one that can never compute stays in the run for longer."""
+SUPERVISED_ROOM_TIMEOUT_S = 30.0
+"""The same for a participant whose driver then finds room elsewhere, or waits for it."""
 
 
 class ParticipantProcess:
@@ -359,8 +361,13 @@ class ParticipantProcess:
         """
         if await room.wait(ROOM_QUIET_S):
             return
-        self._log.add(RoomAwaited(self._spec.name, str(room.needs), ROOM_TIMEOUT_S))
-        if not await room.wait(ROOM_TIMEOUT_S):
+        timeout_s = SUPERVISED_ROOM_TIMEOUT_S if self._spec.is_supervised else ROOM_TIMEOUT_S
+        self._log.add(RoomAwaited(self._spec.name, str(room.needs), timeout_s))
+        if await room.wait(timeout_s):
+            return
+        if self._spec.is_supervised:
+            self._end_process()
+        else:
             reason = f"{self._spec.name} has waited {ROOM_TIMEOUT_S:g} s until its machine has {room.needs} free"
             give_up = runtime.fail if runtime.protocol is None else runtime.leave
             give_up(reason)

@@ -496,6 +496,7 @@ class ParticipantRuntime:
 
     def fail(self, reason: str) -> None:
         """End the run because this participant cannot continue."""
+        self.log.is_at_fault |= not self.failure
         if self._steps is None:
             self.log.never_began(reason)
         self.handle(events.LocalFailure(reason))

@@ -18,7 +18,6 @@ from actors.limits.allowance import LEAVE
 from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.contributors import public_name
-from checkpoint.storage.file_lock import is_locked
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
@@ -30,11 +29,11 @@ from orchestrator.hosting.switching.stopping import post_stop, stops_by_mail
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
-from orchestrator.run.local.active_runs import ActiveRun, find_run, runs_folder
+from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.local.join_lock import LOCK, RunningJoin, joined_folder, running_join, seat_here
 from orchestrator.run.local.local_cluster import keep_local_cluster
 from orchestrator.run.local.run_claim import is_under_way
-from orchestrator.run.local.shared_home import Place, boot_id
+from orchestrator.run.local.shared_home import Place
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.telemetry.incidents.incident import names as listed
 
@@ -66,7 +65,10 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
 
         run_id = connection.run_id
         actors = connection.actors()
-        if not actors and _stop_waiting_driver(run_id):
+        is_waiting = not actors and bool(connection.driver_waits())
+        connection.stop_driver()
+        if is_waiting:
+            _wait_while(lambda: bool(connection.driver_waits()))
             console.print(f"Run {run_id} has stopped. It was waiting for nodes", highlight=False)
             return 0
         if not actors:
@@ -104,17 +106,6 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     else:
         console.print("No participant has answered, so no last checkpoint was written.", highlight=False)
     return 0
-
-
-def _stop_waiting_driver(run_id: str) -> bool:
-    """Signal the run's driver if it lives on this machine, and return whether it does. It has no participant to ask."""
-    note = ActiveRun.read(runs_folder() / f"{run_id}.json")
-    if note is None or note.boot != boot_id() or not is_locked(runs_folder() / f"{run_id}.lock"):
-        return False
-    with contextlib.suppress(psutil.NoSuchProcess):
-        psutil.Process(note.driver).terminate()
-    _wait_while(lambda: is_under_way(run_id))
-    return True
 
 
 def _club_with_cuts(run_id: str, training: Training | None) -> ClubFolder | None:

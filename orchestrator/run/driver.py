@@ -53,11 +53,17 @@ from orchestrator.run.cluster.connection import (
     disconnect,
     is_cluster_gone,
 )
-from orchestrator.run.cluster.machines import NoRoomError
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.elastic.restart import Restarts, resolved_again
 from orchestrator.run.elastic.supervisor import Supervisor, is_supervised
-from orchestrator.run.ending.errors import AlreadyFinishedError, RestartNeededError, RunFailedError, StopRequestedError
+from orchestrator.run.ending.errors import (
+    AlreadyFinishedError,
+    LaunchFailedError,
+    RestartNeededError,
+    RunFailedError,
+    StoppedByCommandError,
+    StopRequestedError,
+)
 from orchestrator.run.ending.interrupts import (
     INTERRUPTED,
     ignored_interrupts,
@@ -260,7 +266,6 @@ class Driver:
         self._cluster: LocalCluster | None = None
         """The Ray cluster, if this driver has started it."""
         self._supervisor: Supervisor | None = None
-        self._avoided_nodes: frozenset[str] = frozenset()
         self._note: Path | None = None
         self._has_report = False
         self._has_stopped_run = False
@@ -444,23 +449,20 @@ class Driver:
         if not is_supervised(start, has_own_cluster=self._cluster is not None):
             return self._train(start, asked)
         self._supervisor = supervisor = Supervisor(start, self.telemetry, self._started)
-        restarts = Restarts(start, asked, self.telemetry, claims)
+        restarts = Restarts(asked, self.telemetry, supervisor.show_phase, claims)
         while True:
             try:
                 return self._train(start, restarts.asked)
             except RestartNeededError as error:
-                why = str(error)
-            except NoRoomError:
-                if not start.checkpoint.is_restart:
-                    raise
-                why = ""
+                cause = error
+            supervisor.launch_ended(start, has_begun=not isinstance(cause, LaunchFailedError))
             collect_checkpoints(start, self._say, functools.partial(end_participants, self._started))
             self._started.clear()
+            supervisor.check_not_stopped()
             try:
-                start = restarts.next(start, why) if why else start
+                start = supervisor.wait_for_room(restarts.next(start, cause))
             except AlreadyFinishedError:  # the last checkpoint was complete
                 return "finished"
-            start, self._avoided_nodes = supervisor.wait_for_room(start)
             self.telemetry.restarted(as_dict(start))
 
     def _train(self, start: RunConfig, asked: CheckpointConfig) -> str:
@@ -605,19 +607,11 @@ class Driver:
         while True:
             launches += 1
             try:
-                return launch(
-                    config,
-                    report,
-                    self.telemetry.phase,
-                    self._started,
-                    self.telemetry.report,
-                    is_supervised=self._supervisor is not None,
-                    avoid=self._avoided_nodes,
-                )
+                if self._supervisor is not None:
+                    return self._supervisor.launch(config, report)
+                return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
             except DiedAtStartError as error:
                 why = str(error).rstrip(".")
-            if config.checkpoint.is_restart:  # the room that it was planned for may be gone
-                raise RestartNeededError(why)
             if launches == MAX_LAUNCHES:
                 raise CannotStartError(
                     f"{why}. Each of {launches} starts has lost a process. Check that its machine has enough memory."
@@ -642,6 +636,8 @@ class Driver:
 
 def _note_interrupt(interrupt: KeyboardInterrupt) -> str:
     """Remember a signal for the command, and return why the run has stopped."""
+    if isinstance(interrupt, StoppedByCommandError):
+        return "stopped by a user"
     if isinstance(interrupt, StopRequestedError):
         return "stopped by the program that has started it"
     INTERRUPTED.set()

@@ -80,7 +80,7 @@ class Started:
 class Happening:
     at: float
     kind: str
-    """`add`, `kill`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh` or `kill-process`."""
+    """`add`, `kill`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh`, `kill-process` or `error`."""
     nodes: tuple[int, ...] = ()
     seconds: float = 0.0
 
@@ -101,10 +101,11 @@ def _reference(stages, steps):
 
 
 class NodesWorld:
-    def __init__(self, seed, folder, stages, replicas, max_replicas=0, slots=1, steps=40, nodes=0):
+    def __init__(self, seed, folder, stages, replicas, max_replicas=0, slots=1, steps=40, nodes=0, compute_s=0.3):
         self.seed = seed
         self.rng = random.Random(seed)
         self.slots = slots
+        self.compute_s = compute_s
         spec = base_spec(stages, replicas, steps=steps)
         self.spec = replace(
             spec,
@@ -158,6 +159,8 @@ class NodesWorld:
         elif what.kind == "kill-process" and homes[0].up:
             world.crash(homes[0])
             world.kernel.after(what.seconds, world.restart, homes[0])
+        elif what.kind == "error" and homes[0].up:
+            homes[0].inside(homes[0].runtime.fail, "its GPU has an ECC error")
         elif what.kind in ("cut", "cut-mesh"):
             peers = [home.peer for home in homes]
             cut = world.network.partition(peers, [peer for peer in world.homes if peer not in peers])
@@ -207,7 +210,9 @@ class NodesWorld:
         training = _reference(layout.stages, self.spec.train.steps)
         seed = self.seed + 1_000_000 * len(self.outcome.restarts)
         spec = replace(self.spec, layout=layout)
-        self.world = RuntimeWorld(seed, [replicas] * layout.stages, spec, trace=Trace(), training=training)
+        self.world = RuntimeWorld(
+            seed, [replicas] * layout.stages, spec, compute_s=self.compute_s, trace=Trace(), training=training
+        )
         self.world.may_end = True
         self.growth.launched()
         self.recovery = Recovery(spec)
@@ -233,6 +238,7 @@ class NodesWorld:
                     stage=one.state.stage if answer.stage < 0 else answer.stage,
                     is_member=answer.is_member,
                     view=answer.view,
+                    is_at_fault=answer.is_at_fault,
                     end_reason=answer.failure or (RESTART if is_stopping else one.state.end_reason),
                 )
                 self.reached = max([self.reached, *(record.commit for record in list(runtime.log.records)[-1:])])
@@ -392,13 +398,17 @@ def drawn(rng, kinds, nodes):
 
 
 def one(seed):
-    """Run the world of a seed. Every fifth has only warnings. Returns what was reached, or raises."""
+    """Run the world of a seed. Every fifth has only warnings, and every third slow steps.
+
+    Returns what was reached, or raises.
+    """
     rng = random.Random(f"nodes {seed}")
     stages, replicas, most, slots = rng.choice(LAYOUTS)
     is_warned = seed % 5 == 0
     happenings = drawn(rng, ("drain", "drain", "add") if is_warned else KINDS, stages)
+    size = {"compute_s": 2.0, "steps": 12} if seed % 3 == 0 else {}
     with tempfile.TemporaryDirectory() as folder:
-        outcome = NodesWorld(seed, folder, stages, replicas, most, slots).play(happenings)
+        outcome = NodesWorld(seed, folder, stages, replicas, most, slots, **size).play(happenings)
     if is_warned and any(lost for _, lost in outcome.restarts):
         raise AssertionError(f"seed {seed}: steps are lost after a warning: {outcome.restarts}")
     reached = {f"restart: {why.translate(str.maketrans('123456789', 'N' * 9))}" for why, _ in outcome.restarts}

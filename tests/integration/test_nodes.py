@@ -74,3 +74,17 @@ def test_a_drained_only_replica_hands_its_stage_to_a_new_node(tmp_path):
 def test_without_room_a_drained_stage_is_saved_and_the_run_goes_on_smaller(tmp_path):
     outcome = NodesWorld(7, tmp_path, 1, 2, nodes=2).play([Happening(3, "drain", (0, 1), 30.0), Happening(90, "add")])
     assert (outcome.members, [lost for _, lost in outcome.restarts]) == ([0], [0])
+
+
+@pytest.mark.parametrize("second", [3, 15, 24, 32])
+def test_a_warning_that_is_shorter_than_a_step_loses_none(tmp_path, second):
+    world = NodesWorld(1, tmp_path, 2, 1, steps=4, nodes=3, compute_s=6.0)
+    outcome = world.play([Happening(second, "drain", (1,), 30.0)])
+    assert [lost for _, lost in outcome.restarts] == [0]
+
+
+def test_an_only_replica_with_a_broken_gpu_is_started_on_another_node(tmp_path):
+    world = NodesWorld(9, tmp_path, 2, 1, nodes=3)
+    outcome = world.play([Happening(5, "error", (1,))])
+    assert ["ECC error" in why for why, _ in outcome.restarts] == [True]
+    assert {one.state.node for one in world.started.values()} == {"0", "2"}

@@ -100,6 +100,16 @@ def test_a_warning_loses_no_step_of_an_only_replica_with_two_ranks(tmp_path):
             assert len({step["step"] for step in run.steps}) == len(run.steps)
 
 
+def test_status_and_stop_reach_a_run_that_waits_for_its_first_node(tmp_path):
+    settings = ["layout.stages=1", "layout.replicas=1", "layout.max_replicas=2"]
+    with ray_nodes(tmp_path / "cluster") as cluster, node_run(cluster, tmp_path / "out", *settings) as run:
+        run.wait(lambda: "waiting for room" in run.text, "the wait for a node")
+        with pytest.raises(AssertionError, match="Its driver is waiting for room"):
+            run.tessera("status")
+        assert "has stopped" in run.tessera("stop")
+        assert run.process.wait(HANGS_S) == 130
+
+
 def test_rays_autoscaler_starts_the_nodes_that_a_job_asks_for(tmp_path):
     autoscaling = yaml.safe_load((ROOT / "cluster_configs/local.yaml").read_text())
     variables = {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "1"}

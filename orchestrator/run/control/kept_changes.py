@@ -179,11 +179,12 @@ class ChangeJournal:
         configured = _configured(config)
         notes = Notes(start, configured, has_checkpoint=checkpoint.resumed is not None)
         is_same_training = checkpoint.resume.rstrip("/") == checkpoint.url.rstrip("/")
-        if not is_same_training or (checkpoint.resumed is None and stored.has_checkpoint):  # the store was emptied
+        is_emptied = checkpoint.resumed is None and stored.has_checkpoint
+        if (is_emptied or not is_same_training) and not checkpoint.is_restart:
             return notes
         changes = stored.earlier + stored.current
         notes.earlier = [change for change in changes if change.step < checkpoint.first_commit][-MAX_LISTED:]
-        if self._is_chosen:
+        if self._is_chosen and not checkpoint.is_restart:
             return notes
         lost = [change.values for change in changes if change.step >= checkpoint.first_commit]
         for values in (*lost, stored.due):

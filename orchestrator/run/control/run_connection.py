@@ -62,11 +62,34 @@ class RunConnection:
         actors = sorted(self.actors().items(), key=lambda entry: entry[0] != self._last_responder)
         if status := self._first_answer(actors[:1]) or self._first_answer(actors[1:]):
             return status
+        if not actors and (waiting := self.driver_waits()):
+            raise ConfigError(f"Run {self.run_id} has no participant at the moment. Its driver is {waiting}.")
         who = f"Participant {self._via!r}" if self._via else "No participant"
         verb = "does not answer" if self._via else "answers"
         raise ConfigError(
             f"{who} of run {self.run_id} {verb} at {self.address}. The run may have ended, or still be starting."
         )
+
+    def driver_waits(self) -> str:
+        """Return what the run's driver does while it has no participants; empty otherwise."""
+        import ray
+
+        from orchestrator.run.control.driver_note import DriverNote
+
+        try:
+            return DriverNote(self.run_id).waiting() if ray.is_initialized() else ""
+        except ray.exceptions.RayError:  # a local cluster ends right after its run
+            return ""
+
+    def stop_driver(self) -> None:
+        """Keep the run's driver from starting participants again."""
+        import ray
+
+        from orchestrator.run.control.driver_note import DriverNote
+
+        if ray.is_initialized():
+            with contextlib.suppress(ray.exceptions.RayError):
+                DriverNote(self.run_id).request_stop()
 
     def _first_answer(self, actors: Sequence[tuple[str, Any]]) -> MeshStatus | None:
         """Ask these participants at the same time; return the first answer, None if there is none in time."""

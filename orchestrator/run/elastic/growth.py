@@ -89,7 +89,7 @@ class Growth:
             elif one.phase == RunPhase.LEFT:  # a user has sent it away
                 self._workers = max(self._stages, self._workers - (not one.is_spare))
                 self._spares = max(0, self._spares - one.is_spare)
-            elif one.phase in (RunPhase.STOPPED, RunPhase.FINISHED):
+            elif one.phase in (RunPhase.STOPPED, RunPhase.FINISHED, RunPhase.FAILED) and not one.is_at_fault:
                 pass
             elif one.node not in seen.nodes:
                 lost.setdefault(one.node, []).append(one.name)

@@ -39,6 +39,8 @@ class ParticipantState:
     """The notice that it has had of its node's end, if any."""
     end_reason: str = ""
     """Why it has failed, or stops the run."""
+    is_at_fault: bool = False
+    """Whether it has failed with an error of its own, and not with the whole run."""
 
 
 @dataclass(frozen=True)
@@ -104,6 +106,8 @@ class Restart:
     """No participant can commit anything any more. Start the run again from its newest checkpoint."""
 
     why: str
+    is_error: bool = False
+    """See `RestartNeededError`."""
 
 
 @dataclass(frozen=True)

@@ -56,7 +56,7 @@ STUCK_BYTES_PER_S = 10e6
 class Recovery:
     """Follows one launch of a run. `spec` is that of any participant. `handle` is called several times a second."""
 
-    def __init__(self, spec: ParticipantSpec) -> None:
+    def __init__(self, spec: ParticipantSpec, *, has_attached: bool = False) -> None:
         setup = step_setup(spec)
         self._stages = spec.layout.stages
         self._stuck_s = STUCK_S + max(setup.stage_bytes) / STUCK_BYTES_PER_S
@@ -75,11 +75,12 @@ class Recovery:
         self._view = -1
         """The newest view that any participant has reported."""
         self._first_commit: int | None = None
-        self._has_seen_step = False
+        self._has_seen_step = not has_attached
         """Until then, an earlier driver may have signed a removal whose side goes on without being seen."""
         self._removal: RemoveVoters | None = None
         self._sent_at = -math.inf
         self._paused_since = math.inf
+        self._is_error = False
         self._saves = False
         """Whether the stop for a restart still waits for a checkpoint."""
         self._stop_ends_by = math.inf
@@ -110,7 +111,7 @@ class Recovery:
             yield from (Forget(one.name) for one in seen.participants if self._is_fenced(now, one.name))
         yield from (Kill(one.name) for one in living if one.silent_s > HUNG_S)
         if lost := self._lost_stages():
-            yield from self._without_stages(now, lost)
+            yield from self._without_stages(now, lost, has_culprit=any(one.is_at_fault for one in seen.participants))
         elif self._view <= 0 and self._dead_since:  # the first decision needs every founder
             self._stop(now, "A participant was lost before the first step", save=False)
         elif seen.status is not None and seen.status.committed_view >= self._view > 0:
@@ -155,9 +156,13 @@ class Recovery:
         held = {*self._holders.values(), *self._guests}
         return [stage for stage in range(self._stages) if stage not in held]
 
-    def _without_stages(self, now: float, lost: Sequence[int]) -> Iterator[Action]:
+    def _without_stages(self, now: float, lost: Sequence[int], *, has_culprit: bool) -> Iterator[Action]:
+        """An error that has begun with one participant may be that of its node, such as a broken GPU."""
         stages = ", ".join(map(str, lost))
-        if self._failure:  # its successor would meet the same error
+        if self._failure and has_culprit and self._may_lose_stage and self._view > 0:
+            self._is_error = True
+            self._stop(now, self._failure, save=False)
+        elif self._failure:
             yield Fail(self._failure)
         elif self._may_lose_stage:
             self._stop(now, f"No replica of stage {stages} is left", save=False)
@@ -226,7 +231,7 @@ class Recovery:
             self._sent_at = now
             yield StopForRestart(tuple(one.name for one in savers or living), self._saves)
         if not living and all(self._is_fenced(now, name) for name in self._dead_since):
-            yield Restart(self.why_restarting)
+            yield Restart(self.why_restarting, self._is_error)
 
 
 def _lacks_quorum(status: MeshStatus) -> bool:

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import CheckpointSkipped
 from actors.run_events.nodes import RunRestarted
-from checkpoint.catalog import CheckpointState, catalog
+from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.config import CheckpointConfig
+from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_again
-from orchestrator.run.ending.errors import RunFailedError
+from orchestrator.run.cluster.machines import Machine, spread
+from orchestrator.run.ending.errors import RestartNeededError, RunFailedError
+from orchestrator.run.participants.specs import initial_specs
 from orchestrator.telemetry.telemetry import Telemetry
 
 PLACEMENT_TIMEOUT_S = 20.0
@@ -24,68 +28,96 @@ PLACEMENT_TIMEOUT_S = 20.0
 MAX_FRUITLESS = 10
 """After this many restarts in a row without a new step, the run itself is taken to be what ends its nodes."""
 
+# How long a restart waits for a store that does not answer, and the time between two attempts.
+STORE_TIMEOUT_S = 3600.0
+STORE_RETRY_S = 5.0
+
 
 class Restarts:
     """Chooses the checkpoint of each restart, and tells the user what it costs.
 
     Args:
-        first: the config of the driver's first launch.
-        asked: the settings from which its checkpoint was chosen.
+        asked: the settings from which the checkpoint of the driver's first launch was chosen.
         telemetry: of the run.
+        show_phase: displays what is being waited for.
         claims: keeps the store claimed until the run ends.
     """
 
     def __init__(
-        self, first: RunConfig, asked: CheckpointConfig, telemetry: Telemetry, claims: contextlib.ExitStack
+        self,
+        asked: CheckpointConfig,
+        telemetry: Telemetry,
+        show_phase: Callable[[str], None],
+        claims: contextlib.ExitStack,
     ) -> None:
         self.asked = asked
         """The settings from which the checkpoint of the newest launch was chosen."""
-        self._first_timeline = first.checkpoint.first_timeline
         self._telemetry = telemetry
+        self._show_phase = show_phase
         self._claim = claims.enter_context(contextlib.ExitStack())
-        self._furthest = first.checkpoint.first_commit
+        self._furthest = 0
         self._fruitless = 0
 
-    def next(self, ended: RunConfig, why: str) -> RunConfig:
+    def next(self, ended: RunConfig, cause: RestartNeededError) -> RunConfig:
         """Return the config that follows a launch whose participants have ended.
 
         Raises RunFailedError, ConfigError, and AlreadyFinishedError if no step is left.
         """
-        telemetry = self._telemetry
-        newest = telemetry.newest
+        newest = self._telemetry.newest
         reached = ended.checkpoint.first_commit if newest is None else newest.commit
-        self._fruitless = 0 if reached > self._furthest else self._fruitless + 1
+        self._check_progress(cause, has_advanced=reached > max(self._furthest, ended.checkpoint.first_commit))
         self._furthest = max(self._furthest, reached)
+        # Each rollback has begun a timeline, perhaps without leaving a checkpoint.
+        timeline = ended.checkpoint.first_timeline + (0 if newest is None else newest.era) + 1
+        deadline = time.monotonic() + STORE_TIMEOUT_S
+        while True:
+            try:
+                start = self._with_checkpoint(ended, timeline)
+                self._claim.close()
+                self._claim.enter_context(claimed_again(start))
+                break
+            except StoreError as error:
+                if time.monotonic() > deadline:
+                    raise RunFailedError(f"{cause}, and the run cannot start again: {error}") from None
+                self._show_phase(f"waiting for the checkpoints' store: {error}")
+                time.sleep(STORE_RETRY_S)
+        commit = start.checkpoint.first_commit
+        status = self._telemetry.newest_status
+        names = () if status is None else tuple(one.name for one in status.participants)
+        self._telemetry.report(RunRestarted(str(cause), commit, max(0, reached - commit), names))
+        return start
+
+    def _check_progress(self, cause: RestartNeededError, *, has_advanced: bool) -> None:
+        self._fruitless = 0 if has_advanced else self._fruitless + 1
+        if cause.is_error and not has_advanced:  # it is the training's own, and not that of a node
+            raise RunFailedError(str(cause))
         if self._fruitless > MAX_FRUITLESS:
             raise RunFailedError(
-                f"{why}, and {MAX_FRUITLESS} restarts have not got beyond step {self._furthest}. Check that the nodes "
-                "have enough memory, or lower checkpoint.interval."
+                f"{cause}, and {MAX_FRUITLESS} restarts have not got beyond step {self._furthest}. Check that the "
+                "nodes have enough memory, or lower checkpoint.interval."
             )
+
+    def _with_checkpoint(self, ended: RunConfig, timeline: int) -> RunConfig:
+        """Raises StoreError."""
+        rules = ended.checkpoint
+        saved = catalog(Store.open(rules.url)) if rules.url else []
+        timeline = max([timeline, *(one.id.timeline + 1 for one in saved)])
+        start = replace(ended, checkpoint=replace(rules, first_timeline=timeline, is_restart=True))
+        if not _has_later_checkpoint(saved, rules):
+            return start  # with the same checkpoint, and the same skipped samples
 
         def report_skipped(event: RunEvent) -> None:
             if isinstance(event, CheckpointSkipped):
-                telemetry.report(event)
+                self._telemetry.report(event)
 
-        self.asked = continuing(self.asked, self._first_timeline)
-        # Each rollback has begun a timeline, perhaps without leaving a checkpoint.
-        unused = ended.checkpoint.first_timeline + (0 if newest is None else newest.era) + 1
-        following = replace(ended, checkpoint=replace(ended.checkpoint, first_timeline=unused, is_restart=True))
-        start = resolved_again(following, self.asked, report_skipped)
-        self._claim.close()
-        self._claim.enter_context(claimed_again(start))
-        commit = start.checkpoint.first_commit
-        status = telemetry.newest_status
-        ended_names = () if status is None else tuple(one.name for one in status.participants)
-        telemetry.report(RunRestarted(why, commit, max(0, reached - commit), ended_names))
-        return start
+        self.asked = replace(self.asked, resume=rules.url, resume_commit=None, resume_timeline=None, skip_steps=0)
+        return resolved_again(start, self.asked, report_skipped)
 
 
-def continuing(asked: CheckpointConfig, first_timeline: int) -> CheckpointConfig:
-    """Return the settings that take a run's newest checkpoint. If it has written none, it begins as it first did."""
-    saved = catalog(Store.open(asked.url)) if asked.url else ()
-    if not any(one.state is CheckpointState.GOOD and one.id.timeline >= first_timeline for one in saved):
-        return asked
-    return replace(asked, resume=asked.url, resume_commit=None, resume_timeline=None, skip_steps=0)
+def _has_later_checkpoint(saved: Sequence[CatalogEntry], launch: CheckpointConfig) -> bool:
+    """Whether a launch has written one. If it has begun without any, returning nodes may also have brought one."""
+    oldest = 0 if launch.resumed is None else launch.first_timeline
+    return any(one.state is CheckpointState.GOOD and one.id.timeline >= oldest for one in saved)
 
 
 def resolved_again(
@@ -102,7 +134,13 @@ def resolved_again(
     return replace(start, checkpoint=replace(start.checkpoint, first_timeline=timeline, is_restart=True))
 
 
-def with_replicas(config: RunConfig, replicas: int, most: int) -> RunConfig:
-    """Return the config of a launch with the replicas that fit now. A driver that attaches needs `most`."""
-    layout = replace(config.layout, replicas=replicas, max_replicas=most)
-    return replace(config, layout=layout, ray=replace(config.ray, placement_timeout_s=PLACEMENT_TIMEOUT_S))
+def fitted(config: RunConfig, available: Sequence[Machine], most: int, wanted: int) -> RunConfig | None:
+    """Return the config with as many replicas as fit, up to `most`; None if not even one does.
+
+    A driver that attaches later finds the `wanted` replicas in it.
+    """
+    for replicas in range(most, 0, -1):
+        sized = replace(config, layout=replace(config.layout, replicas=replicas, max_replicas=wanted))
+        if all(spread([(spec.stage.index, spec.needs) for spec in initial_specs(sized)], available)):
+            return replace(sized, ray=replace(config.ray, placement_timeout_s=PLACEMENT_TIMEOUT_S))
+    return None

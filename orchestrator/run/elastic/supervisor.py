@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 import ray
 
+from actors.interface.errors import CannotStartError, DiedAtStartError, reason
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.base import RunEvent
@@ -16,8 +17,10 @@ from actors.run_events.driver import NewcomerFailed
 from actors.run_events.nodes import RunningSmaller
 from actors.run_events.run_end import RESTART
 from actors.transport.security.identity import Owner
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.cluster.machines import Machine, describe, machines
+from orchestrator.run.control.driver_note import DriverNote
 from orchestrator.run.control.run_connection import RunConnection
 from orchestrator.run.elastic.demand import Demand
 from orchestrator.run.elastic.growth import Growth
@@ -37,11 +40,17 @@ from orchestrator.run.elastic.observation import (
     StopForRestart,
 )
 from orchestrator.run.elastic.recovery import Recovery
-from orchestrator.run.elastic.restart import with_replicas
+from orchestrator.run.elastic.restart import fitted
 from orchestrator.run.elastic.silence import SilentNodes
-from orchestrator.run.ending.errors import RestartNeededError, RunFailedError, StopRequestedError
+from orchestrator.run.ending.errors import (
+    LaunchFailedError,
+    RestartNeededError,
+    RunFailedError,
+    StoppedByCommandError,
+    StopRequestedError,
+)
 from orchestrator.run.monitoring.monitor import PolledParticipant
-from orchestrator.run.participants.launcher import LaunchedParticipant, end_participants
+from orchestrator.run.participants.launcher import LaunchedParticipant, end_participants, launch
 from orchestrator.run.participants.report import ReportOpener
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.participants.voter_removal import send_removal
@@ -69,7 +78,7 @@ def is_supervised(config: RunConfig, *, has_own_cluster: bool) -> bool:
 
 
 class Supervisor:
-    """Keeps a run at the size that it wants. The driver calls `begin` after each launch, and its monitor calls `poll`.
+    """Keeps a run at the size that it wants. The driver calls `launch` and `begin`, and its monitor calls `poll`.
 
     Args:
         config: of the run, with the resources of each shard.
@@ -92,12 +101,31 @@ class Supervisor:
         """The participants without room, and since when."""
         self._told_lacking = 0
         self._newcomers: Newcomers | None = None
+        self._most_replicas = self._growth.replicas
+        """Of the next restart."""
+        self._note = DriverNote(config.run_id)
+        self._note.clear()  # of an earlier run with this id
+
+    def launch(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
+        """Do what the launcher's `launch` does. Whatever keeps a restart from starting raises LaunchFailedError."""
+        tell = self._telemetry.report
+        try:
+            return launch(
+                config, report, self.show_phase, self._started, tell, is_supervised=True, avoid=self._growth.avoided
+            )
+        except (ConfigError, CannotStartError, DiedAtStartError, ray.exceptions.RayError) as error:
+            if not config.checkpoint.is_restart:
+                raise
+            raise LaunchFailedError(
+                reason(error) if isinstance(error, ray.exceptions.RayError) else str(error)
+            ) from None
 
     def begin(self, config: RunConfig, report: ReportOpener, *, has_attached: bool) -> None:
         """The participants of a launch are in the driver's list."""
         self._config = config
+        self._note.set_waiting("")
         self._newcomers = Newcomers(config, report, self._started)
-        self._recovery = Recovery(self._started[0].spec)
+        self._recovery = Recovery(self._started[0].spec, has_attached=has_attached)
         self._growth.launched()
         self._looked_at = 0.0
         self._status: MeshStatus | None = None
@@ -181,33 +209,54 @@ class Supervisor:
                 self._newcomers.close()
                 for name in names:
                     by_name[name].actor.stop.remote(RESTART, save=save)
-            case Restart(why):
-                self._newcomers.close()
-                raise RestartNeededError(why)
+            case Restart(why, is_error):
+                raise RestartNeededError(why, is_error=is_error)
             case Fail(why):
                 raise RunFailedError(why)
 
-    def wait_for_room(self, config: RunConfig) -> tuple[RunConfig, frozenset[str]]:
-        """Wait until each stage can have a participant, for as long as that takes. The run's state is safe meanwhile.
+    def launch_ended(self, config: RunConfig, *, has_begun: bool) -> None:
+        """A restart follows. After a launch that has failed, it has fewer replicas, and in the end other nodes."""
+        if self._newcomers is not None:
+            self._newcomers.close()
+        self._note.set_waiting("starting again")
+        self._most_replicas = self._growth.replicas if has_begun else max(1, config.layout.replicas // 2)
+        if not has_begun and config.layout.replicas == 1:
+            for node in {participant.spec.node for participant in self._started}:
+                self._growth.failed_on(time.monotonic(), node)
 
-        Return the config with the replicas that fit, and the nodes to avoid. Raises StopRequestedError.
+    def wait_for_room(self, config: RunConfig) -> RunConfig:
+        """Return the config with the replicas that fit. Raises StopRequestedError.
+
+        It waits until each stage can have one, for as long as that takes. The run's state is safe meanwhile.
         """
         while True:
             time.sleep(NODES_INTERVAL_S)  # at first, Ray takes back the room of the participants that have ended
-            if self._telemetry.stop_requested:
-                raise StopRequestedError
             self._machines = machines()
             nodes = self._nodes()
-            room = sum(self._growth.room(time.monotonic(), nodes).values())
-            if room >= self._stages:
+            room = self._growth.room(time.monotonic(), nodes)
+            usable = [machine for machine in self._machines if machine.node_id not in self._growth.avoided]
+            if (start := fitted(config, usable, self._most_replicas, self._growth.replicas)) is not None:
                 self._demand.clear()
-                most = self._growth.replicas
-                return with_replicas(config, min(room // self._stages, most), most), self._growth.avoided
-            self._demand.set(self._growth.wanted - room, nodes)
-            self._telemetry.phase(
-                f"waiting for room for {self._stages - room} of {self._stages} participants, one for each stage. "
+                return start
+            self._demand.set(max(1, self._growth.wanted - sum(room.values())), nodes)
+            lacking = max(1, self._stages - sum(room.values()))
+            self.show_phase(
+                f"waiting for room for {lacking} of {self._stages} participants, one for each stage. "
                 f"Each needs {self._needs} on one machine. Free: {describe(self._machines)}"
             )
+
+    def show_phase(self, text: str) -> None:
+        """Say what the driver does while no participant can, also to `tessera status`. Raises StopRequestedError."""
+        self._telemetry.phase(text)
+        self._note.set_waiting(text)
+        self.check_not_stopped()
+
+    def check_not_stopped(self) -> None:
+        """Raise StopRequestedError if a command or a callback has stopped the run."""
+        if self._note.is_stop_requested():
+            raise StoppedByCommandError
+        if self._telemetry.stop_requested:
+            raise StopRequestedError
 
     def close(self) -> None:
         """Start no further participant, and ask for no further node."""
@@ -215,6 +264,7 @@ class Supervisor:
             self._newcomers.close()
         with contextlib.suppress(ray.exceptions.RayError):
             self._demand.clear()
+            self._note.clear()
 
 
 def _name(machine: Machine) -> str:
@@ -237,4 +287,5 @@ def _state(polled: PolledParticipant, now: float) -> ParticipantState:
         is_dead=polled.is_dead,
         notice_s=polled.notice_s,
         end_reason=polled.end_reason,
+        is_at_fault=answer is not None and answer.is_at_fault,
     )

@@ -19,7 +19,20 @@ class RunFailedError(Exception):
 
 
 class RestartNeededError(Exception):
-    """The participants cannot go on, and none of them commits anything any more. The message says why."""
+    """The participants cannot go on, and none of them commits anything any more. The message says why.
+
+    Args:
+        why: one sentence.
+        is_error: whether a participant has failed. That may be its node's fault, or the training's.
+    """
+
+    def __init__(self, why: str, *, is_error: bool = False) -> None:
+        super().__init__(why.rstrip("."))
+        self.is_error = is_error
+
+
+class LaunchFailedError(RestartNeededError):
+    """The participants of a restart could not be started on the nodes that were chosen."""
 
 
 class AlreadyFinishedError(ConfigError):
@@ -32,3 +45,7 @@ class TerminatedError(KeyboardInterrupt):
 
 class StopRequestedError(KeyboardInterrupt):
     """A callback, or the program that has started the run, has asked it to stop."""
+
+
+class StoppedByCommandError(StopRequestedError):
+    """`tessera stop` has come while the run had no participants."""

@@ -108,6 +108,7 @@ class WandbSink:
         self._restarts = 0
         self._unlogged: _Row | None = None
         """The step that was taken from the queue, and that wandb has not accepted yet."""
+        self._launch = ""
         self._changes = 0
         self._padding_share = 0.0
         """The number of the run's changes that were logged."""
@@ -148,6 +149,9 @@ class WandbSink:
 
     def status(self, status: MeshStatus) -> None:
         """Queue the changes of settings and the skips of samples that are new."""
+        if status.config_hash != self._launch:  # after a restart, the run counts its changes anew
+            self._launch = status.config_hash
+            self._changes = 0
         for change in status.changes[self._changes :]:
             self._log(change_values(change))
             self._changes += 1

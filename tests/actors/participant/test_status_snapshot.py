@@ -72,7 +72,13 @@ class Context:
     plan = SimpleNamespace(losses=())
     step = step_id = 7
     decision = SimpleNamespace(
-        convicted=(), newest_checkpoint=(0, 4), assignments={}, level=10, changes=(), contributors=frozenset()
+        convicted=(),
+        newest_checkpoint=(0, 4),
+        assignments={},
+        level=10,
+        changes=(),
+        contributors=frozenset(),
+        tickets={},
     )
     setup = SimpleNamespace(members_return=False, steering=None)
     peers = SimpleNamespace(reachable=())

@@ -231,3 +231,10 @@ def test_a_start_that_has_saved_nothing_is_known_by_its_founders_and_loses_no_ch
     lab.set("optimizer.lr=2e-4")
     assert lab.keeper(founders="first").look(lab.now) is None, "a replaced driver has the same founders"
     assert json.loads(lab.keeper(founders="second").look(undecided).settings) == {"optimizer.lr": 2e-4}
+
+
+@pytest.mark.parametrize("start", [("checkpoint.resume=",), ("checkpoint.resume=memory://base",), ()])
+def test_a_change_outlives_a_restart_by_the_driver_however_the_run_has_begun(lab, start):
+    lab.set("optimizer.lr=2e-4")
+    lab.start(None, *start, "checkpoint.is_restart=true")
+    assert json.loads(lab.keeper(is_chosen=True).look(lab.now).settings) == {"optimizer.lr": 2e-4}

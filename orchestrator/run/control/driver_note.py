@@ -1,0 +1,36 @@
+"""How commands reach a driver that has no participants, as while it waits for nodes: through Ray's key-value store."""
+
+from __future__ import annotations
+
+from ray.experimental import internal_kv
+
+from actors.interface.spec import NAMESPACE
+
+
+class DriverNote:
+    """What the driver of a run waits for, and whether a user has stopped that run."""
+
+    def __init__(self, run_id: str) -> None:
+        self._waiting_key = f"{run_id}/waiting"
+        self._stop_key = f"{run_id}/stop"
+
+    def waiting(self) -> str:
+        """Return what the driver has last said that it does without participants; empty while it has some."""
+        return (internal_kv._internal_kv_get(self._waiting_key, namespace=NAMESPACE) or b"").decode()
+
+    def set_waiting(self, text: str) -> None:
+        """Say what the driver does without participants."""
+        internal_kv._internal_kv_put(self._waiting_key, text, namespace=NAMESPACE)
+
+    def request_stop(self) -> None:
+        """Keep the driver from starting the run again."""
+        internal_kv._internal_kv_put(self._stop_key, "", namespace=NAMESPACE)
+
+    def is_stop_requested(self) -> bool:
+        """Whether `request_stop` was called since `clear`."""
+        return bool(internal_kv._internal_kv_exists(self._stop_key, namespace=NAMESPACE))
+
+    def clear(self) -> None:
+        """Forget both."""
+        for key in (self._waiting_key, self._stop_key):
+            internal_kv._internal_kv_del(key, namespace=NAMESPACE)
