@@ -38,7 +38,7 @@ def test_a_participant_without_its_acceptor_state_is_a_new_voter(content: bytes,
         world.restart(home)
         world.until(lambda: home.participant is not None and home.participant.is_voter, 300, "its return")
         assert home.runtime is not None and home.participant.context.me.generation > before
-        events = [event for _, event in home.runtime.log.events if "new voter" in event.detail]
+        events = [event for _, event in home.runtime.log.events if event.name == "AcceptorStateLost"]
         assert len(events) == 1 and reason in events[0].data["reason"]
         world.settle(600)
         assert_trained(world)
