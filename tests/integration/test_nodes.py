@@ -57,7 +57,7 @@ def test_a_replaced_participant_that_returns_is_one_too_many(tmp_path):
 def test_a_cut_off_majority_stops_before_the_rest_goes_on(tmp_path):
     world = NodesWorld(5, tmp_path, 1, 3, steps=80)
     [(why, _)] = world.play([Happening(3, "cut", (0, 1), 500.0)]).restarts
-    assert why == "2 of 3 participants are lost at once"
+    assert why == "The run has lost 2 of its 3 participants"
 
 
 def test_without_leases_that_majority_forks_the_run(tmp_path, monkeypatch):

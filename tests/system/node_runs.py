@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -25,6 +26,15 @@ TRAINING = [
 ]
 """Its losses do not depend on `train.steps`, so a test can stop the run when it has seen enough."""
 PACE = ["emulate.allow=true", "emulate.tokens_per_s=300", "train.steps=100000", "ray.cpus_per_shard=1"]
+OF_CLUBS = re.compile(
+    r"\b(trustees?|friends?|seal(s|ed|ing)|found(ing|ers?)|vot(es?|ers?|ing)|(?<!participants )shares?)\b",
+    re.IGNORECASE,
+)
+
+
+def words_of_clubs(lines):
+    """Return the places that use words which mean nothing to users of their own cluster."""
+    return [found.string[max(0, found.start() - 60) :][:120] for found in map(OF_CLUBS.search, lines) if found]
 
 
 class NodeRun:
@@ -96,6 +106,7 @@ class NodeRun:
         reference = json.loads((self.output / "x-reference" / "report.json").read_text())
         assert [step["loss"] for step in steps] == pytest.approx([one["loss"] for one in reference["steps"]], rel=1e-5)
         self.tessera("verify", self.output / RUN)
+        assert words_of_clubs(self.text.splitlines()) == []
         return report
 
 

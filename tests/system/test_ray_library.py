@@ -17,14 +17,11 @@ from checkpoint.storage.store import Store
 from orchestrator.run.local.local_cluster import LocalCluster
 from tests.offline_wandb import offline_rows
 from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, committed, wait_for
+from tests.system.node_runs import words_of_clubs
 from tests.system.test_ray_job import fetch
 
 pytestmark = pytest.mark.system
 
-OF_CLUBS = re.compile(
-    r"\b(trustees?|friends?|seal(s|ed|ing)|found(ing|ers?)|vot(es?|ers?|ing)|(?<!participants )shares?)\b",
-    re.IGNORECASE,
-)
 SETTINGS = [
     *SMALL,
     *PACED,
@@ -125,7 +122,7 @@ def test_a_job_shows_its_parts_its_traces_and_its_last_checkpoint_and_says_nothi
     assert any({"mfu", "peak_memory_bytes", "participants"} <= row.keys() for row in offline_rows(tmp_path))
     page = re.sub(r"<(style|script).*?</\1>", "", (tmp_path / "watched/report.html").read_text(), flags=re.DOTALL)
     lines = "\n".join([jobs.get_job_logs(job), *said, page]).splitlines()
-    assert [found.string[max(0, found.start() - 60) :][:120] for found in map(OF_CLUBS.search, lines) if found] == []
+    assert words_of_clubs(lines) == []
 
 
 def run_program(cluster, folder, *arguments):

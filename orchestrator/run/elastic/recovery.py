@@ -184,7 +184,7 @@ class Recovery:
                 others = [member for member in status.non_voters if member.name in self._dead_since]
                 yield from self._remove(now, status, [*dead, *others])
         elif len(status.votes) - len(dead) < status.quorum and (len(dead) >= status.quorum or dead == lost):
-            self._stop(now, f"{len(dead)} of {len(status.votes)} participants are lost at once", save=True)
+            self._stop(now, f"The run has lost {len(dead)} of its {len(status.votes)} participants", save=True)
 
     def _may_remove(self, status: MeshStatus, lost: Sequence[VoteStatus]) -> bool:
         """Whether the lost voters are no quorum, and no other removal can be at work."""
