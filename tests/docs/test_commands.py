@@ -136,7 +136,7 @@ def test_every_command_line_works(page: Path, capfd: pytest.CaptureFixture[str])
     for block in blocks(page):
         if block.file:
             Path(block.file).write_text(block.text)
-        if block.language == "python" and page.name != "README.md":  # test_readme.py runs those
+        if block.language == "python" and not block.reason and page.name != "README.md":  # test_readme.py runs those
             exec(block.text, {"__name__": __name__})
         for command in block.commands:
             try:
@@ -145,7 +145,7 @@ def test_every_command_line_works(page: Path, capfd: pytest.CaptureFixture[str])
             except (AssertionError, SystemExit, subprocess.CalledProcessError, click.ClickException) as error:
                 pytest.fail(f"{command}\n{error}\n{capfd.readouterr().err[-2000:]}", pytrace=False)
             count += 1
-    assert count or page.name == "troubleshooting.md"
+    assert count or page.name in ("troubleshooting.md", "ray_libraries.md")
 
 
 @pytest.mark.usefixtures("reader")
