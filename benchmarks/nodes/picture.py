@@ -15,7 +15,7 @@ from benchmarks.nodes.workload import CHECKPOINT_INTERVAL, MAX_NODES
 
 LINES = {
     Contender.TESSERA: ("Tessera", "#0b62d6"),
-    Contender.TORCHFT: ("Ray Train with torchft", "#00806b"),
+    Contender.TORCHFT: ("Ray Train + torchft, fixed size", "#00806b"),
     Contender.RAY_TRAIN_EVERY_STEP: ("Ray Train, saving every step", "#8a6fb3"),
     Contender.RAY_TRAIN: (f"Ray Train, saving every {CHECKPOINT_INTERVAL}", "#d2620a"),
 }
