@@ -117,6 +117,8 @@ class ParticipantSpec(ParticipantSections):
     """Whether a driver replaces it when its node goes. It then needs a lease, and heeds warnings about that node."""
     node: str = ""
     """The id of its Ray node."""
+    likely_stage: int | None = None
+    """The stage that the run will probably give this newcomer. Its shards start while the run decides."""
 
     profile = Alias[str]("mesh.profile")
     relay_mbps = Alias[float]("mesh.relay_mbps")

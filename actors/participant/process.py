@@ -49,6 +49,7 @@ from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.actor_log import describe_stage
+from actors.shards.head_start import HeadStart, MakeGroup
 from actors.shards.memory_fit import free_memory, stage_capacity
 from actors.shards.processors import shared_device
 from actors.shards.ray_group import RayShardGroup, ShardRoom
@@ -296,6 +297,9 @@ class ParticipantProcess:
             rendezvous = self._folder.new_rendezvous() if served.local.world_size > 1 else ""
             return RayShardGroup(served, room, rendezvous, on_lost, number)
 
+        make: MakeGroup = make_shards
+        if spec.likely_stage is not None and not spec.model.is_pretrained:  # those shards need the weights' place
+            make = HeadStart(make_shards, spec.serving(spec.likely_stage))
         crypto = RunCrypto(identity, spec.run_id)
         capacity = stage_capacity(spec, free_memory())
         runtime = self._runtime = ParticipantRuntime(
@@ -303,7 +307,7 @@ class ParticipantProcess:
             endpoint,
             crypto,
             self._log,
-            make_shards,
+            make,
             broken=self._restart,
             capacity=capacity,
             device=shared_device(spec),

@@ -106,7 +106,7 @@ class RayShardGroup:
         self._order = asyncio.Lock()
         """A lock that is held while calls begin, which takes long where a fetched average is copied."""
         self._closed = False
-        self._on_lost = on_lost
+        self.on_lost = on_lost
         self._channels: dict[int, DirectChannel] = {}
         """Rank -> its direct channel. One without it gets Ray's calls."""
         suffix = f".{number}" if number else ""
@@ -127,6 +127,10 @@ class RayShardGroup:
     @cached_property
     def _handovers(self) -> Handovers:
         return Handovers()
+
+    def load(self) -> None:
+        """Let the shards import torch in the background. An error shows in `build`."""
+        self._call_all("load")
 
     async def build(self) -> BuiltStage:
         """Build the stage on every device."""
@@ -312,7 +316,7 @@ class RayShardGroup:
             await self._actors[rank].watch.remote()
         except ray.exceptions.RayError:
             if not self._closed:
-                self._on_lost(self._lost(rank))
+                self.on_lost(self._lost(rank))
 
     def close(self) -> None:
         """Free the devices."""

@@ -12,7 +12,8 @@ import os
 import sys
 import threading
 import time
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -78,6 +79,17 @@ def _keep_compiled_code() -> None:
         os.environ[COMPILED_CODE] = str(folder)
 
 
+@contextmanager
+def _without_collection() -> Iterator[None]:
+    """Importing torch and DeepSpeed makes a million objects that stay. Collecting them takes a fifth of the time."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 @ray.remote(
     num_cpus=0,
     max_restarts=0,
@@ -122,19 +134,22 @@ class ShardActor:
         """Ray's dashboard shows it. It stays true, since a participant that moves gets new shards."""
         return f"{describe_stage(self._spec.stage)}, {describe_rank(self._rank, self._spec.local)}"
 
-    def build(self) -> BuiltStage:
-        """Build the stage; return what this rank holds."""
+    def load(self) -> None:
+        """Import what `build` needs, which takes seconds."""
         if "torch" not in sys.modules:  # a fork has its huge pages already
             os.environ.setdefault(HUGE_PAGES, "1")
         if self._local.compile is True or (self._local.compile and self._local.device == "cuda"):
             _keep_compiled_code()
-        gc.disable()  # importing torch and DeepSpeed makes a million objects that stay: a fifth of the time
-        try:
-            with self._explaining_memory():
-                return self._build()
-        finally:
-            gc.freeze()
-            gc.enable()
+        with _without_collection():
+            importlib.import_module("sharding.engine.engine")
+            if self._spec.checkpoint.url:  # it takes seconds, in which the next checkpoint would overtake the first
+                importlib.import_module("torch.distributed.checkpoint")
+
+    def build(self) -> BuiltStage:
+        """Build the stage; return what this rank holds."""
+        self.load()
+        with _without_collection(), self._explaining_memory():
+            return self._build()
 
     def _build(self) -> BuiltStage:
         from sharding.engine.engine import EngineSpec, StageEngine
@@ -145,8 +160,6 @@ class ShardActor:
         spec = self._spec
         if spec.checkpoint.copies:
             register_driver_folders()
-        if spec.checkpoint.url:  # it takes seconds, in which the first checkpoint would be overtaken by the next
-            importlib.import_module("torch.distributed.checkpoint")
         sections = Sections.taken_from(spec, local=self._local)
         settings = EngineSpec(
             **sections,

@@ -6,7 +6,8 @@ import contextlib
 import itertools
 import queue
 import threading
-from collections.abc import Collection, Iterator
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -42,6 +43,8 @@ class Newcomers:
         self._numbers = itertools.count(1)
         self._under_way: dict[Start, list[str]] = {}
         """Each start, with the names of its participants."""
+        self._stages: dict[str, int] = {}
+        """The stage that each participant has, or will probably get."""
         self._news: queue.SimpleQueue[tuple[RunEvent, str]] = queue.SimpleQueue()
         self._lock = threading.Lock()
         """Held while an actor is created, so that none is created after `close`."""
@@ -57,12 +60,29 @@ class Newcomers:
         while not self._news.empty():
             yield self._news.get()
 
+    def note_stages(self, stages: Mapping[str, int]) -> None:
+        """Take the stage of each living participant; -1 for one that has none yet."""
+        names = {*stages, *itertools.chain(*self.under_way.values())}
+        known = self._stages | {name: stage for name, stage in stages.items() if stage >= 0}
+        self._stages = {name: stage for name, stage in known.items() if name in names}
+
+    def _likely_stage(self, name: str) -> int:
+        sizes = Counter(self._stages.values())
+        self._stages[name] = min(range(self._config.layout.stages), key=sizes.__getitem__)
+        return self._stages[name]
+
     def start(self, start: Start, node_name: str, taken: Collection[str], guides: list[LaunchedParticipant]) -> None:
         """Begin a start. Its participants get none of the `taken` names, and find the mesh through `guides`."""
         specs = (newcomer_spec(self._config, self._report, number) for number in self._numbers)
         unused = itertools.islice((spec for spec in specs if spec.name not in taken), start.workers + start.spares)
         chosen = [
-            replace(spec, spare=place >= start.workers, is_supervised=True, node=start.node)
+            replace(
+                spec,
+                spare=place >= start.workers,
+                is_supervised=True,
+                node=start.node,
+                likely_stage=self._likely_stage(spec.name),
+            )
             for place, spec in enumerate(unused)
         ]
         self._under_way[start] = [spec.name for spec in chosen]

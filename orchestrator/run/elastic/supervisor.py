@@ -39,7 +39,7 @@ from orchestrator.run.elastic.observation import (
     Start,
     StopForRestart,
 )
-from orchestrator.run.elastic.recovery import Recovery
+from orchestrator.run.elastic.recovery import ENDED, Recovery
 from orchestrator.run.elastic.restart import fitted
 from orchestrator.run.elastic.silence import SilentNodes
 from orchestrator.run.ending.errors import (
@@ -56,7 +56,7 @@ from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.participants.voter_removal import send_removal
 from orchestrator.telemetry.telemetry import Telemetry
 
-NODES_INTERVAL_S = 1.0
+NODES_INTERVAL_S = 0.5
 """The time between two looks at Ray's nodes."""
 
 # A silent node is reported to this many participants, until gossip would have given up on it by itself.
@@ -157,6 +157,8 @@ class Supervisor:
         for action in [*self._growth.note(now, seen), *self._recovery.handle(now, seen)]:
             self._carry_out(action, polled)
         if self._recovery.may_grow:
+            living = [one for one in seen.participants if one.node in seen.nodes and one.phase not in ENDED]
+            self._newcomers.note_stages({one.name: one.stage for one in living if not one.is_dead})
             for action in self._growth.handle(now, seen, self._newcomers.under_way):
                 self._carry_out(action, polled)
             self._demand.set(self._growth.lacking, seen.nodes)

@@ -33,7 +33,7 @@ def test_every_event_has_a_kind_and_the_same_sentence_after_json():
 
 
 def test_a_template_lists_tuples_and_leaves_braces_in_values_alone():
-    assert " ann, {remaining};" in VotersRemoved(("ann", "{remaining}"), 3).sentence
+    assert " ann, {remaining}, and " in VotersRemoved(("ann", "{remaining}"), 3).sentence
 
 
 def test_a_partition_event_lists_at_most_eight_names_but_keeps_all():
