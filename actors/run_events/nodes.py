@@ -16,6 +16,15 @@ class NodeEnding(RunEvent):
 
 
 @event("node", Severity.WARNING)
+class ParticipantSilent(RunEvent):
+    """The others have given up on a participant. Ray takes longer to judge its node."""
+
+    silent: str
+    node: str
+    template = "{silent} on node {node} no longer answers. The others have taken over its work"
+
+
+@event("node", Severity.WARNING)
 class NodeLost(RunEvent):
     """Ray has declared a node dead, on which the run had participants."""
 

@@ -319,7 +319,7 @@ class Driver:
         """Connect to Ray, unless that was done to find a living site. Then open the report, and leave the note."""
         config = self._config
         if self._living is None:
-            self.telemetry.phase(self._kind.first_phase)
+            self.telemetry.phase("connecting to Ray" if terminal is None else self._kind.first_phase)
             self._cluster = None if terminal is None else _start_cluster(config, terminal)
             connect_driver(config, self._cluster)
             install_sigterm_handler()

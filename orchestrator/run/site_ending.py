@@ -101,7 +101,7 @@ class SiteEnding:
         limit_s = last_checkpoint_limit_s(config)
         if self._is_job:
             limit_s = min(limit_s, max(0.0, stop_grace_s() - CLEAN_UP_S))
-        has_stopped = wait_for_stop(config, self._has_ended, limit_s, self._console)
+        has_stopped = wait_for_stop(config, self._has_ended, limit_s, self._console, is_job=self._is_job)
         if not has_stopped and self._is_job and config.checkpoint.url:
             self._telemetry.finish("stopped", "the job was stopped")
             self._exit(EXIT_CODES["stopped"], is_saving=has_store(config))

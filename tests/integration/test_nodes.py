@@ -29,7 +29,7 @@ def test_newcomers_fill_all_stages_up_to_the_limit(tmp_path):
 
 def test_one_of_two_replicas_goes_on_before_ray_has_noticed_the_death(tmp_path):
     outcome = NodesWorld(2, tmp_path, 1, 2).play([Happening(5, "kill", (0,)), Happening(6, "add")])
-    assert names(outcome) == ["GoingOnWithout", "NodeLost"]
+    assert names(outcome) == ["GoingOnWithout", "ParticipantSilent", "NodeLost"]
     assert (outcome.members, outcome.restarts) == ([0, 0], [])
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from actors.interface.status import RunPhase
-from actors.run_events.nodes import NodeLost, ParticipantFailed
+from actors.run_events.nodes import NodeLost, ParticipantFailed, ParticipantSilent
 from orchestrator.run.elastic.observation import Action, Dismiss, NodeState, Observation, ParticipantState, Start
 from sharding.config import LayoutConfig
 
@@ -41,6 +41,7 @@ class Growth:
         self._node_names: dict[str, str] = {}
         self._going: set[str] = set()
         """The participants whose end is accounted for."""
+        self._told_silent: set[str] = set()
         self._just_died: dict[tuple[str, str], float] = {}
         """(Node, participant) -> when the participant was found dead on a node that seemed alive."""
         self._started_at: dict[str, float] = {}
@@ -105,9 +106,22 @@ class Growth:
             self._going.add(one.name)
         for node, names in lost.items():
             yield NodeLost(self._node_names.get(node, node), tuple(names))
+        yield from self._note_silence(seen)
         used = {one.node for one in seen.participants} | {node for node, _ in self._just_died}
         self._node_names = {node: name for node, name in self._node_names.items() if node in used}
         self._node_names |= {node: seen.nodes[node].name for node in used & seen.nodes.keys()}
+
+    def _note_silence(self, seen: Observation) -> Iterator[Action]:
+        silent = {one.name: one for one in seen.participants if one.silent_s and one.name not in self._going}
+        self._told_silent.intersection_update(silent)
+        if seen.status is None:
+            return
+        members = {one.name for one in (*seen.status.votes, *seen.status.non_voters)}
+        for name, one in silent.items():
+            is_left_out = one.is_member and one.view < seen.status.committed_view and name not in members
+            if is_left_out and name not in self._told_silent:
+                self._told_silent.add(name)
+                yield ParticipantSilent(name, seen.nodes[one.node].name)
 
     def failed_on(self, now: float, node: str) -> None:
         """A participant could not start or work on a node, perhaps because of that node."""

@@ -27,7 +27,9 @@ def last_checkpoint_limit_s(config: RunConfig) -> float:
     return last_save_s(timeout_s, [stage_bytes(model, stage) for stage in stages]) + timeout_s
 
 
-def wait_for_stop(config: RunConfig, has_ended: Callable[[], bool], limit_s: float, console: Console) -> bool:
+def wait_for_stop(
+    config: RunConfig, has_ended: Callable[[], bool], limit_s: float, console: Console, *, is_job: bool = False
+) -> bool:
     """Wait for participants that were asked to stop; return False if they take too long, or Ctrl+C skips the wait.
 
     Args:
@@ -35,6 +37,7 @@ def wait_for_stop(config: RunConfig, has_ended: Callable[[], bool], limit_s: flo
         has_ended: asks the participants once, which takes a moment.
         limit_s: the longest wait.
         console: shows the wait.
+        is_job: the limit is only that of this process, which `ray job stop` kills.
     """
 
     def say(text: str) -> None:
@@ -47,7 +50,9 @@ def wait_for_stop(config: RunConfig, has_ended: Callable[[], bool], limit_s: flo
     progress = Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False)
     progress.add_task("", total=None)
     try:
-        say(f"Writing a last checkpoint to {config.checkpoint.url}, for at most {limit_s:.0f} s. Ctrl+C skips it.")
+        limit = f", for at most {limit_s:.0f} s. Ctrl+C skips it."
+        in_job = ". The participants finish it even if the job ends first."
+        say(f"Writing a last checkpoint to {config.checkpoint.url}{in_job if is_job else limit}")
         with progress if shown else contextlib.nullcontext():
             while not has_ended():
                 now = time.monotonic()

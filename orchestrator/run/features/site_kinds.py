@@ -19,7 +19,7 @@ class SiteKind:
     refuses_finished_run = True
     """Whether the report of a finished run in its folder keeps the site from starting."""
     first_phase = "starting Ray"
-    """What the display says until Ray is connected."""
+    """What the display says while its own Ray cluster starts."""
     is_patient = False
     """Whether it waits without a limit for participants that do not answer."""
     rests = False

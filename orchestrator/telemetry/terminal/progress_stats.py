@@ -38,6 +38,7 @@ class ProgressStats:
         self._profile = RunProfile(codec)
         self.last: CommitRecord | None = None
         self.validation: float | None = None
+        self._validated_commit = 0
         self.margins = ""
         """The margin and the accuracy of the newest validation, in preference tuning."""
         self.losses: list[float] = []
@@ -63,6 +64,7 @@ class ProgressStats:
             return
         if record.validation_loss is not None:
             self.validation = record.validation_loss
+            self._validated_commit = record.step
             self.margins = margins(record.validation_tally.figures(), ", ")
         if record.loss is None and record.tokens == 0:
             return
@@ -99,7 +101,9 @@ class ProgressStats:
         self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step > trained[-1].step}
         self.losses = [one.loss for one in trained if one.loss is not None]
         self._stride = max(1, sums.steps // len(trained))
-        self.validation = next((one.validation_loss for one in records[::-1] if one.validation_loss is not None), None)
+        validated = next((one for one in records[::-1] if one.validation_loss is not None), None)
+        self.validation = validated and validated.validation_loss
+        self._validated_commit = validated.step if validated else 0
         self._count = sums.steps
         self._tokens = sums.tokens
         self._dropped_tokens = sums.dropped_tokens
@@ -169,7 +173,9 @@ class ProgressStats:
             if self._dropped_tokens:
                 share = self._dropped_tokens / (self._tokens + self._dropped_tokens)
                 lines.append(f"{count(self._dropped_tokens)} more tokens were dropped, {share:.1%} of those planned")
-            lines.append(f"loss {loss(self.last.loss)}, validation {loss(self.validation)}{self.margins}")
+            is_old = self.validation is not None and self._validated_commit < self.last.step
+            when = f" (of step {self._validated_commit})" if is_old else ""
+            lines.append(f"loss {loss(self.last.loss)}, validation {loss(self.validation)}{when}{self.margins}")
         if not is_plain and (bottleneck := self._profile.bottleneck) is not None:
             lines.append(bottleneck.sentence)
         if outcome:
