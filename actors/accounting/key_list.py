@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from actors.steps.schema.digest import digest
 
+PREFIX = "tsk-"
+"""Every API key begins with this."""
 MAX_KEYS = 1000
 
 

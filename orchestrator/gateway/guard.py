@@ -1,18 +1,22 @@
-"""Who may ask: everybody with a key, and programs of this machine without one."""
+"""Who may ask: everybody with a key, and this user's programs on this machine without one."""
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Protocol
 
+from actors.accounting.key_list import PREFIX
 from orchestrator.gateway.errors import ApiError
-from orchestrator.gateway.keys import PREFIX, key_hash
+from orchestrator.gateway.keys import key_hash
+from orchestrator.output.own_account import is_own_transport
 from orchestrator.output.own_requests import is_own_request
 
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
+OTHER_ACCOUNT = "Other accounts of this machine need an API key. The run's owner makes one with `tessera keys new`."
 
 
 class Keys(Protocol):
@@ -48,7 +52,7 @@ class Guard:
         self.own_key = secrets.token_hex(32)
         """The key for the live page, which is in this process and has a guard of its own."""
 
-    async def admit(self, headers: Mapping[str, str]) -> Caller:
+    async def admit(self, headers: Mapping[str, str], connection: asyncio.BaseTransport | None) -> Caller:
         """Return who asks. Raises ApiError. No message has the key."""
         key = bearer(headers)
         if secrets.compare_digest(key_hash(key), key_hash(self.own_key)):
@@ -65,6 +69,8 @@ class Guard:
         if not is_own_request(headers) or any(name in headers for name in PROXY_HEADERS):
             text = "A request from a web page, through a proxy or to another host name needs an API key."
             raise ApiError(text, "api_key_required", status=HTTPStatus.FORBIDDEN)
+        if not is_own_transport(connection):
+            raise _unauthorized(OTHER_ACCOUNT)
         return Caller()
 
     def check(self, caller: Caller) -> None:

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from actors.accounting.key_list import MAX_KEYS
+from actors.accounting.key_list import MAX_KEYS, PREFIX
 from actors.participant.storage.state_dir import state_folder
 from actors.serving.requests import MAX_ACCOUNT
 from checkpoint.storage.atomic_file import atomic_write
@@ -23,7 +23,6 @@ from checkpoint.storage.file_lock import FileLock
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
 log = logging.getLogger("tessera.gateway")
-PREFIX = "tsk-"
 MAX_FILE_BYTES = 64 << 20
 FORMAT = "tessera.keys/1"
 LOCK_S = 10.0

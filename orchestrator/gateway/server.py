@@ -120,7 +120,7 @@ class Gateway:
         if request.method == "OPTIONS":
             return preflight(request)
         try:
-            request[CALLER] = await self._guard.admit(request.headers)
+            request[CALLER] = await self._guard.admit(request.headers, request.transport)
             response = await handler(request)
         except Exception as error:
             response = refusal(self._explained(error, request))

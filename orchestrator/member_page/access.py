@@ -1,4 +1,4 @@
-"""Who may use a member's page: programs of her own machine, and other devices with one of her API keys."""
+"""Who may use a member's page: her own programs on her machine, and anybody else with one of her API keys."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from pathlib import Path
 
 from aiohttp import web
 
+from actors.accounting.key_list import PREFIX
 from actors.transport.connections.address import is_loopback
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.guard import PROXY_HEADERS, bearer
-from orchestrator.gateway.keys import PREFIX, KeyFile, key_hash
+from orchestrator.gateway.keys import KeyFile, key_hash
 from orchestrator.output.own_requests import is_own_request
 
 # The name of the key in the QR code, and its file in the member's folder.
@@ -23,7 +24,7 @@ HOME_KEY_FILE = "home.key"
 
 MACHINE_KEY = "machine"
 
-NEEDS_KEY = "This device needs a key. On the member's machine, `tessera keys new phone` makes one."
+NEEDS_KEY = "This device or account needs a key. On the member's machine, `tessera keys new phone` makes one."
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,7 @@ def admit(headers: Mapping[str, str], remote: str, keys: KeyFile, *, needs_key: 
         headers: of the request.
         remote: where it comes from. Another device can write any headers.
         keys: of this member.
-        needs_key: whether programs of this machine need one, too.
+        needs_key: whether it needs one even on this machine, as any other account does.
     """
     is_direct = is_loopback(remote) and not any(name in headers for name in PROXY_HEADERS)
     is_at_machine = is_direct and is_own_request(headers)

@@ -43,6 +43,7 @@ from orchestrator.member_page.chat_routes import ChatRoutes
 from orchestrator.member_page.club_view import club_view, is_changing_runs, sample_questions, who_has_to_be_on
 from orchestrator.member_page.command_routes import CommandRoutes
 from orchestrator.member_page.corrections import Corrections
+from orchestrator.output.own_account import is_own_transport
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.telemetry.sinks.page_proxy import ANSWER_S, PageProxy
 from orchestrator.telemetry.telemetry import Telemetry
@@ -177,7 +178,8 @@ class PageServer:
             return preflight(request)
         try:
             if request.path not in STATIC:  # those files have nothing of the club
-                request[VISITOR] = admit(request.headers, request.remote or "", self._keys, needs_key=self._needs_key)
+                needs_key = self._needs_key or not is_own_transport(request.transport)
+                request[VISITOR] = admit(request.headers, request.remote or "", self._keys, needs_key=needs_key)
             if request.headers.get(PAGE_HEADER, self._page_id) != self._page_id:
                 raise ApiError(OTHER_CLUB, status=HTTPStatus.CONFLICT)
             return await handler(request)

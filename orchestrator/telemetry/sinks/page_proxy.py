@@ -8,6 +8,8 @@ from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler
 
+from actors.accounting.key_list import PREFIX
+from orchestrator.output.own_account import is_own_account
 from orchestrator.output.own_requests import is_own_request
 
 PATHS = ("/v1/models", "/v1/completions", "/v1/chat/completions")
@@ -33,6 +35,10 @@ class PageProxy:
             return
         if not (length.isdecimal() and len(length) < 10 and int(length) <= MAX_BODY):
             request.send_error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+            return
+        has_key = request.headers.get("Authorization", "").startswith(f"Bearer {PREFIX}")  # the gateway checks it
+        if not (has_key or is_own_account(request.client_address, request.connection.getsockname())):
+            request.send_error(HTTPStatus.UNAUTHORIZED)  # to the gateway, the request would be this user's
             return
         headers = {"Authorization": request.headers.get("Authorization", f"Bearer {self.key}")}
         with contextlib.closing(HTTPConnection(self.host, self.port, timeout=ANSWER_S)) as gateway:
