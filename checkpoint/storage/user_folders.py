@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from pathlib import Path
@@ -51,7 +52,7 @@ def absolute_path(text: str, what: str) -> Path:
 
 
 def user_folder(variable: str, default: str) -> Path:
-    """Return Tessera's folder in the one that an XDG variable names.
+    """Return Tessera's folder in the one that an XDG variable names, closed to other accounts. It has private text.
 
     Args:
         variable: such as XDG_STATE_HOME. As its specification demands, a relative path in it is ignored.
@@ -61,8 +62,16 @@ def user_folder(variable: str, default: str) -> Path:
     """
     named = Path(os.environ.get(variable, ""))
     if named.is_absolute():
-        return named / "tessera"
+        return _closed(named / "tessera")
     home = Path(os.path.expanduser("~"))  # unlike Path.home(), this does not raise for an unknown user
     if not home.is_absolute() or os.environ.get("HOME") == "":
         raise UnusableFolderError(f"This user has no home folder. Set HOME or {variable} to an absolute path.")
-    return home / default / "tessera"
+    return _closed(home / default / "tessera")
+
+
+def _closed(folder: Path) -> Path:
+    with contextlib.suppress(OSError):  # whoever writes there says what is wrong
+        folder.mkdir(0o700, parents=True, exist_ok=True)
+        if folder.stat().st_mode & 0o077:
+            folder.chmod(0o700)
+    return folder

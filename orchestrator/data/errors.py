@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from orchestrator.output.shareable import without_credentials
+
 
 class DataError(ValueError):
     """A problem with the training data. The message names the source and says what to do.
 
     Examples: a glob that matches nothing, a JSON line without the field, a corpus shorter than one window.
     """
+
+    def __str__(self) -> str:
+        return without_credentials(super().__str__())  # a scheduler writes it to a file
 
 
 class TooFewTokensError(DataError):

@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from orchestrator.output.shareable import without_credentials
+
 MAX_EXAMPLES = 3
 MAX_KINDS = 40
 """The kinds of a topic that `add_all` tells apart. Each row of a file may have keys of its own."""
+_QUERY = re.compile(r"\?[\w.-]+=[^\s,]*")
+
+
+def _without_secret(example: str) -> str:
+    """Examples are cached and printed. Of a URL they may have only the last name, with its query."""
+    return _QUERY.sub("", without_credentials(example)) if "?" in example or "@" in example else example
 
 
 class Topic(StrEnum):
@@ -82,7 +91,7 @@ class Notes:
         kinds = self.counts.setdefault(topic, {})
         before, known = kinds.get(kind, (0, []))
         if len(known) < MAX_EXAMPLES:
-            known = list(dict.fromkeys([*known, *examples]))[:MAX_EXAMPLES]
+            known = list(dict.fromkeys([*known, *map(_without_secret, examples)]))[:MAX_EXAMPLES]
         kinds[kind] = (before + number, known)
 
     def of(self, topic: Topic) -> list[tuple[str, int, list[str]]]:

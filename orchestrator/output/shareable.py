@@ -28,6 +28,11 @@ def shareable(settings: Any) -> Any:
     return _map(settings, _setting)
 
 
+def without_credentials(text: str) -> str:
+    """Return a text whose URLs have no user, no password, and with HTTP no query, which may be a signature."""
+    return _QUERY.sub(r"\1", _USER.sub("", text))
+
+
 def _setting(value: str) -> str:
     path = _PATH.fullmatch(value)
     return _short(path[1]) if path else _hider(())(value) if "/" in value else value
@@ -61,7 +66,7 @@ def _hider(values: Iterable[str]) -> Callable[[str], str]:
     def hide(text: str) -> str:
         if "/" not in text:
             return text
-        return pattern.sub(shortened, _QUERY.sub(r"\1", _USER.sub("", text)))
+        return pattern.sub(shortened, without_credentials(text))
 
     return hide
 

@@ -26,6 +26,7 @@ from orchestrator.data.samples.splitting import shard_splits
 from orchestrator.data.stored.source_digest import check_complete
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
+from orchestrator.output.shareable import without_credentials
 from orchestrator.run.checkpoints.resume import (
     continues_rows,
     earlier_ids_fingerprint,
@@ -181,7 +182,7 @@ def resolve_data(
     asked = config.train
     if config.site.trains:
         check_complete(config.data)
-    source = "the sources of data.mix" if config.data.mix else config.data.source
+    source = "the sources of data.mix" if config.data.mix else without_credentials(config.data.source)
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
     config = with_earlier_split(config, on_build)
     if config.checkpoint.resume and invited is None and not config.data.fingerprint:
