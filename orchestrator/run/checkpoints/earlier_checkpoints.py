@@ -1,11 +1,12 @@
 """Decides which checkpoints of earlier runs a resumed run deletes like its own, and names those that stay.
 
 A chain of jobs is one training, although each may have another run id. The rules of retention cover that training up to
-the checkpoint from which each run has gone on. They leave alone what has branched off, or was trained on other data.
+the checkpoint from which each run has gone on. They spare finished models, branches, and what had other data.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
@@ -18,6 +19,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, recent_catalog
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
+from orchestrator.run.checkpoints.store_choice import is_last_checkpoint
 from orchestrator.saved.best import why_not_comparable
 from orchestrator.saved.changed_settings import has_same_training_samples, saved_settings
 
@@ -63,6 +65,7 @@ def with_earlier_checkpoints(
         lasts = {found[id].run: found[id] for id in sorted(found) if id <= resumed.id} | {resumed.run: resumed}
         for run in lasts.keys() - {config.run_id}:
             spared.update(_kept_by(lasts[run], ids, config))
+        spared.update(id for id, one in found.items() if _is_finished_model(one))
         if resumed.run != config.run_id and (is_named or any(one.run == resumed.run for one in later)):
             spared.add(resumed.id)  # further runs may branch off there, as in a search for the best decay
         settings = replace(settings, continued=names, spared=[id.folder for id in sorted(spared)])
@@ -70,6 +73,14 @@ def with_earlier_checkpoints(
     if staying := sorted({*settings.spared, *uncovered}):
         report_event(CheckpointsStay(", ".join(staying[-_NAMED:]), len(staying[:-_NAMED])))
     return replace(config, checkpoint=settings)
+
+
+def _is_finished_model(manifest: Manifest) -> bool:
+    """Whether a training has ended with this checkpoint. Its learning rate has decayed, so no later one replaces it."""
+    steps = saved_settings(manifest).get("train", {}).get("steps")
+    with contextlib.suppress(ValueError):  # settings that this version cannot read
+        return isinstance(steps, int) and is_last_checkpoint(manifest, steps)
+    return False
 
 
 def _ancestors(

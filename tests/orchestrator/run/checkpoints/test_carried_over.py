@@ -336,3 +336,13 @@ def test_another_averaging_codec_or_separator_is_told(corpus, before, setting, m
     save(config(corpus, *before), 6)
     _, told = resume(corpus, *before, setting)
     assert f"{setting} (was" in said(told) and meaning in said(told)
+
+
+@pytest.mark.parametrize("run_id", ["run_id=longer", "train.seed=0"], ids=["another id", "the same id"])
+def test_extending_a_finished_run_keeps_its_model(corpus, run_id) -> None:
+    save(config(corpus, "train.steps=12"), 8, 12)
+    run, told = resume(corpus, "train.steps=64", run_id)
+    save(run, 16, 32, 48)
+    assert stored(corpus) == [12, 16, 32, 48] and "t0000-c0000000012" in said(told)
+    save(resume(corpus, "train.steps=64", "run_id=last")[0], 64)
+    assert stored(corpus) == [12, 32, 48, 64]
