@@ -103,6 +103,9 @@ class CheckpointConfig:
     copies: str = ""
     """Name under which the nodes of a Ray cluster keep the checkpoints until they are in `url`, so that no folder has
     to be shared. The launcher sets it."""
+    applied_choice: str = ""
+    """How the run's command goes back or skips. A repeated command finds it in the newest checkpoint, and does not do
+    that again. The launcher sets it."""
     is_restart: bool = False
     """Whether the run's driver has started it again on other nodes, so that its report goes on."""
 

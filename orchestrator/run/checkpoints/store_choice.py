@@ -43,7 +43,8 @@ def with_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
     `checkpoint.keep_model` stays set only if the folder is chosen here. The config has its data fingerprint.
     Raises ConfigError if the folder for models cannot be read, or if a run on another machine saves to the store.
     """
-    config = with_one_spelling(_with(config, copies=""))  # a config from a checkpoint names those of its own launch
+    # A config from a checkpoint has these of its own launch.
+    config = with_one_spelling(_with(config, copies="", applied_choice=_choice(config.checkpoint)))
     settings = config.checkpoint
     if not config.site.starts_all:  # sites share no folder, and all begin with one checkpoint
         if settings.keep_model and not settings.url and config.site.manages:
@@ -67,6 +68,12 @@ def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfi
         may_continue = not settings.skip_steps and _is_unfinished(settings.url, config)
         may_continue = may_continue or _is_of_this_job(settings.url, config)
         return _with(config, resume=settings.url) if may_continue else config
+    if settings.resume == settings.url and (applied := _with_choice_applied(config)) is not None:
+        say(
+            f"This command has gone back or skipped steps before, so it continues from step {applied.id.commit}. "
+            "To do that again, name another checkpoint or number of steps."
+        )
+        return _continuing(config, settings.url)
     if settings.resume == settings.url or not config.site.trains or (own := own_checkpoint(config)) is None:
         return config
     say(
@@ -133,6 +140,23 @@ def _about_other_training(manifest: Manifest, url: str, config: RunConfig) -> st
         f"This run begins in a new folder, although {url} has an unfinished training at step {manifest.id.commit}, "
         f"with {changed}. To continue that one instead, add {arguments(settings)}"
     )
+
+
+def _choice(settings: CheckpointConfig) -> str:
+    """Return how a command goes back or skips; empty if it does neither."""
+    return arguments({name: getattr(settings, name) for name in without_choice(settings)})
+
+
+def _with_choice_applied(config: RunConfig) -> Manifest | None:
+    """Return the store's newest checkpoint, if this command has written it after going back or skipping."""
+    if not (choice := config.checkpoint.applied_choice):
+        return None
+    try:
+        newest, _ = newest_good(Store.open(config.checkpoint.url))
+    except ValueError:  # choosing the checkpoint says what is wrong
+        return None
+    is_applied = saved_settings(newest).get("checkpoint", {}).get("applied_choice") == choice
+    return newest if is_applied and is_same_training(newest, config) else None
 
 
 def _continuing(config: RunConfig, url: str) -> RunConfig:

@@ -20,10 +20,10 @@ def job_checkpoints(config: RunConfig, notify: Callable[[str], None]) -> Checkpo
     settings = config.checkpoint
     if not settings.url:  # a requeued job would begin at step 0
         return dataclasses.replace(settings, keep_model=True)
+    if config.site.starts_all:  # it finds its checkpoints by itself
+        return settings
     if not settings.resume:
-        # Only a run of one site finds its checkpoints by itself.
-        must_resume = restart_count() > 0 and not config.site.starts_all
-        return dataclasses.replace(settings, resume=settings.url) if must_resume else settings
+        return dataclasses.replace(settings, resume=settings.url) if restart_count() > 0 else settings
     newest = dataclasses.replace(settings, resume_commit=None, resume_timeline=None, skip_steps=0)
     if newest != settings and is_same_folder(settings.resume, settings.url) and _has_saved_before(settings.url):
         notify("An earlier attempt of this job has gone back or skipped steps, so this one continues from there.")

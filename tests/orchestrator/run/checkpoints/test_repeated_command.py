@@ -163,7 +163,7 @@ def test_going_back_names_the_steps_and_its_advice_keeps_them(command):
 def test_going_back_again_names_the_newest_and_the_furthest_checkpoint():
     start(OWN).train(20).train(60)
     start(f"{OWN} checkpoint.resume_commit=20").train(30)
-    said = start(f"{OWN} checkpoint.resume_commit=20").said
+    said = start(f"{OWN} checkpoint.resume_commit=20 optimizer.lr=0.5").said
     assert "steps 21 to 30" in said and "steps 21 to 60" in said
 
 
@@ -173,10 +173,23 @@ def test_nothing_is_given_up_by_naming_the_newest_checkpoint_or_by_saving_elsewh
         assert "gives up" not in start(command).said
 
 
-def test_skipping_again_is_a_warning_whose_advice_keeps_the_samples():
+@pytest.mark.parametrize("choice", ["resume_commit=10", "skip_steps=2", "resume_commit=10 checkpoint.skip_steps=2"])
+@pytest.mark.parametrize("keeps_earlier", [True, False])
+def test_going_back_or_skipping_applies_once_however_often_the_command_is_repeated(choice, keeps_earlier):
+    start(OWN).train(10).train(20)
+    command = f"{OWN} checkpoint.{choice}"
+    assert start(command).step == start(command).train(22).step <= 20  # the first start was killed before it saved
+    for step in (22, 32, 42):
+        again = start(command)
+        assert (again.step, again.config.checkpoint.first_sample) == (step, 1000 * step)
+        assert "gives up" not in again.said
+        again.train(step + 10, keeps_earlier=keeps_earlier)
+
+
+def test_skipping_by_another_command_is_a_warning_whose_advice_keeps_the_samples():
     start(OWN).train(20)
+    assert "gives up" not in start(f"{OWN} checkpoint.skip_steps=4").train(60).said
     command = f"{OWN} checkpoint.skip_steps=5"
-    assert "gives up" not in start(command).train(60).said
     again = start(command).train(61)
     assert "gives up those of 5 more steps after step 60" in again.said
     assert start(f"{command} {again.said.split('`')[1]}").config.checkpoint.first_sample == 60_000
