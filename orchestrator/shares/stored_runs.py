@@ -21,6 +21,7 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import config_hash, from_yaml
 from orchestrator.export.places import REPORT, nearby
+from orchestrator.ledger.cuts import CUTS
 from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.ledger_file import NAME, Ledger
 from orchestrator.ledger.parts import merged
@@ -177,10 +178,11 @@ class StoredRuns:
         return run
 
     def search(self, folders: Iterable[Path]) -> int:
-        """Add the runs in these folders and in those directly below; return how many ledgers there are."""
+        """Add the runs in these folders and in those directly below, with their earlier cuts; count the ledgers."""
         found = 0
         for folder in (folder.resolve() for folder in folders):
-            for path in sorted([*folder.glob(LEDGERS), *folder.glob(f"*/{LEDGERS}")]):
+            places = ("", "*/", f"{CUTS}/*/", f"*/{CUTS}/*/")
+            for path in sorted(path for place in places for path in folder.glob(place + LEDGERS)):
                 found += 1
                 if path not in self._searched:
                     self._searched.add(path)

@@ -96,6 +96,15 @@ def test_a_report_is_verified_over_all_its_cuts(homes, monkeypatch, capsys, lab)
     assert json.loads(capsys.readouterr().out)["steps"] == KNOWN[lab][-1].commit
 
 
+@pytest.mark.parametrize("lab", LABS)
+def test_the_shares_of_a_report_count_all_its_cuts(homes, monkeypatch, capsys, lab):
+    log_in(homes[lab], monkeypatch)
+    assert main(["shares", "outputs/labs" if lab == HOST else f"outputs/joined/{lab}/labs", "--json"]) == 0
+    statement = json.loads(capsys.readouterr().out)
+    assert statement["missing"] == [] and len(statement["runs"]) == len(KNOWN[lab])
+    assert {one["name"] for one in statement["contributors"]} >= set(LABS)
+
+
 def test_the_open_request_and_the_backup_with_both_seats_open(homes, monkeypatch, capsys):
     log_in(homes["south"], monkeypatch)
     assert main(["set", "labs"]) == 0
