@@ -70,7 +70,7 @@ def _steps(report: Mapping[str, Any]) -> Markup | None:
 
 def _time_left(report: Mapping[str, Any]) -> Markup | None:
     progress = report.get("progress", {})
-    if not progress.get("total_steps") or report["totals"]["outcome"] == "finished":
+    if not progress.get("total_steps") or report["totals"]["outcome"]:
         return None
     left = progress["remaining_s"]
     return _tile("Time left", duration(left), "", "known after the second step" if left is None else "without pauses")

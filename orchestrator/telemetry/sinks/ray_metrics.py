@@ -142,7 +142,8 @@ class RayMetrics:
             self._set("tessera_participants", number, stage=str(stage))
 
     def _who(self, name: str) -> dict[str, str]:
-        return {"participant": name, "stage": self._stage.get(name, "")}
+        label = name.encode("ascii", "backslashreplace").decode()  # Ray takes no other letters
+        return {"participant": label, "stage": self._stage.get(name, "")}
 
     def _set(self, name: str, value: float | None, **tags: str) -> None:
         if value is not None and math.isfinite(value):

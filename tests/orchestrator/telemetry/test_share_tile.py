@@ -19,3 +19,11 @@ def test_a_site_is_the_headline_unless_it_has_started_all_stages(site, headline)
     tile = re.search(r'Largest[^<]*</div><div class="value">([^<]*)<.*?class="more">([^<]*)<', str(tiles(report)))
     assert tile[1] == headline
     assert ("all stages" in tile[2]) == (site == 1.0)
+
+
+@pytest.mark.parametrize("outcome", ["", "stopped", "failed", "finished"])
+def test_only_a_run_that_goes_on_has_time_left(outcome):
+    report = json.loads(REPORT.read_text())
+    report["progress"] |= {"steps": 1, "total_steps": 100, "remaining_s": 60.0}
+    report["totals"]["outcome"] = outcome
+    assert ("Time left" in str(tiles(report))) == (not outcome)
