@@ -102,7 +102,7 @@ class ProgressStats:
         self.losses = [one.loss for one in trained if one.loss is not None]
         self._stride = max(1, sums.steps // len(trained))
         validated = next((one for one in records[::-1] if one.validation_loss is not None), None)
-        self.validation = validated and validated.validation_loss
+        self.validation = validated.validation_loss if validated else None
         self._validated_commit = validated.step if validated else 0
         self._count = sums.steps
         self._tokens = sums.tokens
