@@ -60,7 +60,7 @@ TINY = (
 
 def host_options(**given: object) -> argparse.Namespace:
     """Return the options of a `tessera host` that has only these arguments."""
-    options = argparse.Namespace(config=None, set=[], name="", verbose=False, dry_run=False, service=False)
+    options = argparse.Namespace(config=None, set=[], name="", sites="", verbose=False, dry_run=False, service=False)
     vars(options).update(given)
     return options
 
