@@ -120,7 +120,7 @@ def test_the_cache_of_private_text_is_closed(tmp_path, cache, is_old):
     assert any(cache.iterdir()) and stat.S_IMODE(cache.stat().st_mode) == 0o700
 
 
-@pytest.mark.parametrize("query", ["?signature=secret", "?a=1&key=secret%2F"])
+@pytest.mark.parametrize("query", ["?signature=secret", "?a=1&key=secret%2F", "?key=a/secret"])
 def test_a_sources_password_and_signature_are_neither_cached_nor_printed(tmp_path, cache, query):
     with answering(functools.partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path)) as port:
         said = start(f"http://ada:secret@127.0.0.1:{port}/diary.txt{query}")

@@ -277,6 +277,9 @@ def _list_hub(files: Any, path: str, selection: Selection | None) -> Listing:
 
 
 def _list_remote(files: Any, path: str, selection: Selection | None) -> Listing:
+    if path.startswith(("http://", "https://")):  # or the end of a signature would count as the file's name
+        place, mark, query = path.partition("?")
+        path = place + mark + query.replace("/", "%2F")
     found = {file.path: file for file in _find_remote(files, path)}
     if selection is None or list(found) == [path]:
         return Listing(files, "", sorted(found), found)
