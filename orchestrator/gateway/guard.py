@@ -16,7 +16,7 @@ from orchestrator.output.own_account import is_own_transport
 from orchestrator.output.own_requests import is_own_request
 
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
-OTHER_ACCOUNT = "Other accounts of this machine need an API key. The run's owner makes one with `tessera keys new`."
+OTHER_ACCOUNT = "Other accounts of this machine need an API key. The run's owner makes one: `tessera keys new guest`."
 
 
 class Keys(Protocol):
