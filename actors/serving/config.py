@@ -71,7 +71,7 @@ class ServeConfig:
     """`host` or `host:port` of the OpenAI API at this driver. `auto`: 127.0.0.1. `none`: no API here. Without a port:
     8000, or a free one. Any address but loopback needs API keys."""
     require_keys: bool = False
-    """Loopback and the live page's chat need an API key, too. Set it behind a proxy."""
+    """Set it behind a proxy, whose requests can look like your own. They then need an API key, too."""
     keys_file: str = ""
     """The owner's API keys, as in `tessera keys --file`. Empty: one file for all runs of this user."""
     model_name: str = ""

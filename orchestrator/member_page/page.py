@@ -22,7 +22,7 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.gateway.keys import KeyFile
-from orchestrator.member_page.access import home_key, link_with_key
+from orchestrator.member_page.access import HOME_KEY, OWN_KEY, key_path, link_with_key, stored_key
 from orchestrator.member_page.command_routes import CommandRoutes, HandOver
 from orchestrator.member_page.server import PageServer, RunNow
 from orchestrator.run.ending.interrupts import INTERRUPTED
@@ -92,9 +92,8 @@ class MemberPage:
         own = ((key, value) for key, value in flat(as_settings(self._config)) if key.startswith(KEPT_SETTINGS))
         access += [f"{key}={json.dumps(value)}" for key, value in own if value != defaults[key]]
         commands = CommandRoutes(self._folder, self._leave_for if self._hand_over else None, access)
-        server = PageServer(
-            self._folder, self._keys, lambda: self.run_now(), needs_key=serve.require_keys, commands=commands
-        )
+        own_key = stored_key(self._folder, self._keys, OWN_KEY) if serve.require_keys else ""
+        server = PageServer(self._folder, self._keys, lambda: self.run_now(), own_key=own_key, commands=commands)
         loop = asyncio.new_event_loop()
         thread = threading.Thread(target=loop.run_forever, name="member-page", daemon=True)
         thread.start()
@@ -110,7 +109,7 @@ class MemberPage:
         self._stack.callback(close)
         self._stack.callback(self._hold, listener)
         if self._announces:
-            self._announce(port)
+            self._announce(port, own_key)
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -159,8 +158,13 @@ class MemberPage:
                 file.write(str(listener.getsockname()[1]).encode())
         return listener
 
-    def _announce(self, port: int) -> None:
-        self._say(f"Your page, with the chat: http://127.0.0.1:{port}")
+    def _announce(self, port: int, own_key: str) -> None:
+        link = f"http://127.0.0.1:{port}"
+        if own_key and self._console.is_terminal:
+            link = link_with_key(link, own_key)
+        elif own_key:  # a log is passed around
+            link += f" (your key is in {key_path(self._folder, OWN_KEY)})"
+        self._say(f"Your page, with the chat: {link}")
         if not self._config.serve.lan:
             return
         if (host := lan_host()) is None:
@@ -168,7 +172,7 @@ class MemberPage:
             return
         address = f"http://{host}:{port}"
         self._say(f"For other devices at home, with a key: {address}, and the API at {address}/v1")
-        key = home_key(self._folder, self._keys)
+        key = stored_key(self._folder, self._keys, HOME_KEY)
         if self._console.is_terminal:
             code = io.StringIO()
             segno.make(link_with_key(address, key), error="l").terminal(code, compact=True, border=2)

@@ -99,7 +99,7 @@ class PageServer:
         folder: hers.
         keys: her API keys.
         run_now: is called for each request.
-        needs_key: whether programs of this machine need a key, too.
+        own_key: the member's key if the page is behind a proxy, where everybody needs one.
         commands: the routes that run commands, if they are to be others than those of a guest.
     """
 
@@ -109,14 +109,14 @@ class PageServer:
         keys: KeyFile,
         run_now: Callable[[], RunNow],
         *,
-        needs_key: bool = False,
+        own_key: str = "",
         commands: CommandRoutes | None = None,
     ) -> None:
         self._folder = folder
         self._page_id = hashlib.sha256(os.fsencode(folder.resolve())).hexdigest()[:16]
         self._keys = keys
         self._run_now = run_now
-        self._needs_key = needs_key
+        self._own_key = own_key
         self._commands = commands or CommandRoutes(folder)
         self._view: tuple[float, dict[str, Any]] | None = None
         self._credit: tuple[float, asyncio.Task[dict[str, Any]]] | None = None
@@ -178,8 +178,13 @@ class PageServer:
             return preflight(request)
         try:
             if request.path not in STATIC:  # those files have nothing of the club
-                needs_key = self._needs_key or not is_own_transport(request.transport)
-                request[VISITOR] = admit(request.headers, request.remote or "", self._keys, needs_key=needs_key)
+                request[VISITOR] = admit(
+                    request.headers,
+                    request.remote or "",
+                    self._keys,
+                    is_own_account=is_own_transport(request.transport),
+                    own_key=self._own_key,
+                )
             if request.headers.get(PAGE_HEADER, self._page_id) != self._page_id:
                 raise ApiError(OTHER_CLUB, status=HTTPStatus.CONFLICT)
             return await handler(request)
@@ -292,8 +297,7 @@ class PageServer:
             commands = await asyncio.to_thread(self._commands.view, view.get("is_host"))
             return web.json_response(view | {"commands": commands, "is_at_machine": True})
         own = [one for one in view.get("feedback", ()) if one["owner"] and visitor.owner.startswith(one["owner"])]
-        rights = {"is_at_machine": False, "lacks_machine_key": visitor.is_at_machine}
-        return web.json_response(view | {"feedback": own, "details": ""} | rights)
+        return web.json_response(view | {"feedback": own, "details": "", "is_at_machine": False})
 
     def _read_view(self) -> dict[str, Any]:
         now = self._run_now()

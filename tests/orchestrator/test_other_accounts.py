@@ -17,6 +17,7 @@ from orchestrator.config.loading import load
 from orchestrator.output import own_account
 from orchestrator.output.own_account import is_own_account
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.telemetry.sinks.live_page import PageServer
 from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from tests.orchestrator.gateway.support import serving
 from tests.orchestrator.member_page.conftest import finished, page  # noqa: F401
@@ -31,10 +32,10 @@ def connect(port, owner, host="127.0.0.1"):
     return client
 
 
-def status(port, path, owner=NOBODY, key="none"):
+def status(port, path, owner=NOBODY, key="none", method="GET"):
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
         connection.sock = connect(port, owner)
-        connection.request("GET", path, headers={"Authorization": f"Bearer {key}"})
+        connection.request(method, path, headers={"Authorization": f"Bearer {key}"})
         return connection.getresponse().status
 
 
@@ -58,6 +59,21 @@ def test_the_live_page_does_not_lend_its_key_to_another_account(tmp_path):
             keys = ("none", "", served.keys.create("colleague"), served.keys.create("other")[:-1])
             assert [status(port, "/v1/models", key=key) for key in keys] == [401, 401, 200, 401]
             assert status(port, "/v1/models", owner=0) == 200
+
+
+@needs_root
+def test_another_account_sees_neither_the_live_page_nor_the_lobby():
+    with contextlib.closing(PageServer(0, lambda: b"the run's settings")) as server:
+        assert (status(server.port, "/"), status(server.port, "/", owner=0)) == (403, 200)
+
+
+@needs_root
+@pytest.mark.slow
+def test_no_key_lets_another_account_run_the_members_commands(page):  # noqa: F811
+    port = int(page.url.rpartition(":")[2])
+    key = page.keys.create("machine")
+    assert status(port, "/api/club", key=key) == 200
+    assert status(port, "/api/contribute", key=key, method="POST") == 403
 
 
 @needs_root

@@ -40,17 +40,14 @@ function founding({founding, questions}) {
   return questions?.length ? [] : founding?.map(line => make('p', '', line));
 }
 
-function questions({questions, is_at_machine, lacks_machine_key}) {
-  const hint = lacks_machine_key
-    ? 'To approve it, open this page with the key that `tessera keys new machine` makes.'
-    : 'Approve it at your own machine.';
+function questions({questions, is_at_machine}) {
   return questions?.map(({code, lines, can_refuse}) => make(
     'div', 'item',
     ...lines.map(line => make('p', '', ...withCode(line))),
     make('p', 'code', code),
     is_at_machine
       ? action('The code is the same: approve', () => call('/api/approve', {body: {code}}), 'main')
-      : make('p', 'hint', ...withCode(hint)),
+      : make('p', 'hint', 'Approve it at your own machine.'),
     ...(is_at_machine && can_refuse ? [action('Refuse', () => call('/api/refuse', {body: {code}}))] : []),
   ));
 }

@@ -1,4 +1,4 @@
-"""The report as a page in the browser while the run lasts, for this machine only."""
+"""The report as a page in the browser while the run lasts, for this user only."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.output.own_account import is_own_account
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.page import talk_box
 from orchestrator.telemetry.page.html import render_page
@@ -41,10 +42,12 @@ class PageServer:
                 """Send the page."""
                 if self.headers.get("Host", "").rpartition(":")[0] not in HOSTS:
                     self.send_error(HTTPStatus.FORBIDDEN)
-                elif self.path == "/":
+                elif self.path != "/":
+                    self.do_POST()
+                elif is_own_account(self.client_address, self.connection.getsockname()):
                     _send(self, content())
                 else:
-                    self.do_POST()
+                    self.send_error(HTTPStatus.FORBIDDEN, explain="Only the account that started the run sees its page")
 
             def do_POST(self) -> None:
                 """Pass on a request of the box."""

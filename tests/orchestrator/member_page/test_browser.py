@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.data.lessons.scores import Scores
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.member_page.access import home_key, link_with_key
+from orchestrator.member_page.access import HOME_KEY, link_with_key, stored_key
 from tests.browser import AT_HOME, NARROW, WIDE, chromium, needs_chromium
 from tests.firefox import firefox, needs_firefox
 from tests.orchestrator.gateway.support import until
@@ -144,7 +144,7 @@ def test_a_phone_comes_by_the_qr_code_waits_for_a_friend_and_later_gets_a_typed_
     address = page.url.replace("127.0.0.1", AT_HOME)
     page.switch_off("Bo")
     page.stages.text = "שלום, עולם!"
-    with browser.tab(link_with_key(address, home_key(page.folder, page.keys)), NARROW) as tab:
+    with browser.tab(link_with_key(address, stored_key(page.folder, page.keys, HOME_KEY)), NARROW) as tab:
         tab.shows("#doing", "Waiting for Bo to be on.")
         assert tab.run("() => [location.hash, isSecureContext]") == ["", False]
         tab.fill("#prompt", "מה")

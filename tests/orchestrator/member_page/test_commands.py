@@ -18,6 +18,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.versions.contributions import Contributions
+from orchestrator.member_page.access import OWN_KEY, key_path
 from orchestrator.member_page.command_routes import KINDS, CommandRoutes
 from orchestrator.member_page.jobs import Jobs
 from orchestrator.run.ending.errors import TerminatedError
@@ -116,26 +117,45 @@ def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finishe
     assert started[1:] == [["host"]] * (end in (None, KeyboardInterrupt))
 
 
-def test_where_all_need_a_key_only_that_of_the_machine_runs_commands(finished, tmp_path):
+def own_link(page):
+    return {"Authorization": f"Bearer {key_path(page.folder, OWN_KEY).read_text()}"}
+
+
+def test_behind_a_proxy_only_the_members_own_link_runs_commands(finished, tmp_path):
     with opened(finished, tmp_path, require_keys=True) as page:
-        for name, status in (("phone", 403), ("machine", 400)):
-            key = {"Authorization": f"Bearer {page.keys.create(name)}"}
+        status, reply = page.call("/api/club")
+        assert status == 401 and "link" in reply["error"]["message"]
+        named = {"Authorization": f"Bearer {page.keys.create('machine')}"}
+        proxied = own_link(page) | {"X-Forwarded-For": "192.168.1.9"}
+        for key, status in ((named, 403), (proxied, 403), (own_link(page), 400)):
             assert page.call("/api/commands/backup", {"path": "~/.zshenv"}, **key)[0] == status
-            assert ("commands" in page.call("/api/club", **key)[1]) == (name == "machine")
+            assert ("commands" in page.call("/api/club", **key)[1]) == (status == 400)
 
 
-def test_where_all_need_a_key_only_that_of_the_machine_consents(finished, tmp_path, capsys):
+def test_a_member_keeps_her_history_behind_a_proxy_and_with_a_new_key(finished, tmp_path):
+    with opened(finished, tmp_path) as page:
+        page.call("/api/conversations/c1", {"exchanges": [{"question": "Hi", "answers": [{"text": "Hello"}]}]}, "PUT")
+        history = page.call("/api/conversations")[1]
+    assert history
+    for _ in range(2):
+        with opened(finished, tmp_path, require_keys=True) as page:
+            assert page.call("/api/conversations", **own_link(page))[1] == history
+            page.keys.revoke(OWN_KEY)
+
+
+def test_behind_a_proxy_only_the_members_own_link_consents(finished, tmp_path, capsys):
     with opened(finished, tmp_path, require_keys=True) as page:
         finished.at("Olga")
         code = re.search(r"Its code is (\S+)\.", finished.run(capsys, "trustee", "rule", "trustees"))[1]
         copy_kept_files(finished)
         finished.at("Ada")
-        colleague, own = ({"Authorization": f"Bearer {page.keys.create(name)}"} for name in ("colleague", "machine"))
+        colleague = {"Authorization": f"Bearer {page.keys.create('colleague')}"}
+        own = own_link(page)
         for route in ("approve", "refuse", "files", "contribute"):
             status, reply = page.call(f"/api/{route}", {"code": code, "action": "accept"}, **colleague)
-            assert status == 403 and "`tessera keys new machine`" in reply["error"]["message"]
+            assert status == 403 and "Only the member" in reply["error"]["message"]
         view = page.call("/api/club", **colleague)[1]
-        assert (len(view["questions"]), view["is_at_machine"], view["lacks_machine_key"]) == (1, False, True)
+        assert (len(view["questions"]), view["is_at_machine"]) == (1, False)
         assert page.call("/api/approve", {"code": code}, **own)[0] == 200
         assert page.call("/api/club", **own)[1]["questions"] == []
 

@@ -22,7 +22,7 @@ from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.versions.contributions import Contributions, State
 from orchestrator.hosting.versions.feedback import Feedback
-from orchestrator.member_page.access import admit, home_key
+from orchestrator.member_page.access import HOME_KEY, admit, stored_key
 from orchestrator.member_page.page import PORT_FILE, MemberPage
 from orchestrator.member_page.rendering import rendered
 from orchestrator.member_page.server import RunNow
@@ -156,12 +156,12 @@ def test_another_device_needs_a_key_whatever_it_claims_and_never_counts_as_the_m
     keys = KeyFile(str(tmp_path / "keys.json"))
     claims = {"Host": "127.0.0.1:7471"}
     with pytest.raises(ApiError, match="needs a key"):
-        admit(claims, "192.168.1.9", keys, needs_key=False)
-    key = home_key(tmp_path, keys)
-    visitor = admit(claims | {"Authorization": f"Bearer {key}"}, "192.168.1.9", keys, needs_key=False)
-    assert (visitor.account, visitor.is_at_machine) == ("home", False) and home_key(tmp_path, keys) == key
+        admit(claims, "192.168.1.9", keys, is_own_account=True)
+    key = stored_key(tmp_path, keys, HOME_KEY)
+    visitor = admit(claims | {"Authorization": f"Bearer {key}"}, "192.168.1.9", keys, is_own_account=True)
+    assert visitor.owner and not visitor.runs_commands and stored_key(tmp_path, keys, HOME_KEY) == key
     keys.revoke("home")
-    assert home_key(tmp_path, keys) != key
+    assert stored_key(tmp_path, keys, HOME_KEY) != key
 
 
 def test_a_key_chats_but_does_not_consent_and_has_its_own_conversations(page):
