@@ -14,7 +14,6 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from checkpoint.storage.written_paths import file_url_path
-from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.dict_configs import plain_settings
 from orchestrator.config.entry_changes import EntryChange, EntryChanges, check_index, split_entry_key
 from orchestrator.config.option_values import read_options
@@ -24,6 +23,7 @@ from orchestrator.config.settings import Setting, sections, settings
 from orchestrator.config.suggestions import quoted, unknown_setting
 from orchestrator.config.yaml_slips import first_slip
 from orchestrator.config.yaml_text import MAX_BYTES, Unquoted, parse_yaml, read_config_file, read_yaml_text
+from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
 Given: TypeAlias = dict[str, Any]
@@ -75,7 +75,7 @@ def from_file(path: str) -> Given:
     if any(
         settings()[NEW_NAMES.get(key, key)].interval and re.search(r"\s\w", str(one))
         for key, one in given.items()
-        if isinstance(one, str) and one != MISSING
+        if isinstance(one, str) and one != MISSING and key not in RETIRED
     ):
         _check_slips(path)  # YAML has joined the next line to a number
     return given
@@ -128,7 +128,7 @@ def _flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, An
     """Yield (key, value) of each setting in nested sections. Raises ConfigError for an unknown one."""
     for name, value in nested.items():
         key = f"{prefix}{name}"
-        if isinstance(value, EntryChanges):  # read already
+        if isinstance(value, EntryChanges) or key in RETIRED:  # read already, or never
             yield key, value
         elif (entry := split_entry_key(key)) is not None:
             yield entry[0], EntryChanges((EntryChange(entry[1], _unmarked(_entry_value(*entry, value))),))

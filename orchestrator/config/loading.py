@@ -15,7 +15,6 @@ import yaml
 
 from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.adapter import replaced_by_adapter, with_adapter
-from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import (
@@ -39,6 +38,7 @@ from orchestrator.config.sources import displaced, from_arguments, merged, with_
 from orchestrator.config.validation import typed, validated
 from orchestrator.config.written_values import written_paths
 from orchestrator.ledger.genesis import settings_hash
+from orchestrator.migrations.stored_settings import as_hashed, completed
 from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.config import wandb_defaults
 from sharding.config import CodecConfig, ModelConfig
@@ -313,7 +313,7 @@ def from_yaml(text: str) -> RunConfig:
     given: Given = {}
     for name, value in nested.items():
         given |= {f"{name}.{key}": one for key, one in value.items()} if isinstance(value, dict) else {str(name): value}
-    return validated(verbatim(given))
+    return validated(verbatim(completed(given)))
 
 
 SHARED_SECTIONS = ("model", "optimizer", "train", "layout", "codec", "averaging", "data")
@@ -359,7 +359,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
         shared["data"] = {"fingerprint": config.data.fingerprint}
     else:
         shared["data"].pop("cache")
-    return without_added_defaults(shared)
+    return as_hashed(shared)
 
 
 def config_hash(config: RunConfig) -> str:

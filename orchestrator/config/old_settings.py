@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.run_config import ConfigError
+from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 
 _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\{oc\.select:))[\w.]+(?=[},])")
 
@@ -19,6 +19,7 @@ class OldSettings:
         self._changes: dict[str, str] = {}
         """What the user has written -> what to write instead."""
         self._implied: list[str] = []
+        self._retired: set[str] = set()
 
     @property
     def is_old(self) -> bool:
@@ -28,7 +29,10 @@ class OldSettings:
     def renamed(self, given: Mapping[str, Any], source: str) -> dict[str, Any]:
         """Return the settings of one source with their new names. Raises ConfigError if two names of one differ."""
         found: dict[str, Any] = {}
+        self._retired |= given.keys() & RETIRED.keys()
         for key, value in given.items():
+            if key in RETIRED:
+                continue
             new = self._new_name(key)
             if new != key and str(given.get(new, value)) != str(value):
                 raise ConfigError(
@@ -81,6 +85,7 @@ class OldSettings:
         parts = [f"These settings of Tessera 0.1 still work, but are now written otherwise: {changes}."] * self.is_old
         if self._implied:
             parts.append(f"To train as then, this run has {'; and '.join(self._implied)}. Add that to the config.")
+        parts += [f"Remove {key}, which is ignored: {RETIRED[key]}." for key in sorted(self._retired)]
         return f"tessera: warning: {' '.join(parts)}\n" if parts else ""
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from difflib import SequenceMatcher, get_close_matches
 
-from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.settings import sections, user_settings
+from orchestrator.migrations.setting_names import NEW_NAMES
 
 _NAMES = {
     "model.pretrained": "model_name model_name_or_path pretrained_model_name_or_path base_model model_id model_path",

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from actors.participant.storage.state_dir import DECLARED_BOX, joined_folders
 from actors.transport.connections.proxy import use_proxy
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
+from orchestrator.config.inherited import as_written, inherited, unnamed_differences
 from orchestrator.config.loading import given_keys, load, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sources import from_arguments, merged, with_whole_values
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import DECLARED, DEFAULT_ID, FILE, Training, is_stray
-from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.folder.settings import DEFAULTS, asked_settings, first_settings, settings_hash
 from orchestrator.hosting.remembered import RememberedHost
 from orchestrator.hosting.succession import NEXT_OWNER, inherited_club, inherited_settings, recorded_cut
-from orchestrator.run.participants.run_settings import is_decided
+from orchestrator.migrations.stored_settings import omitted
+from orchestrator.run.participants.run_settings import SOURCE, is_decided
 
 _ANOTHER = f"To found another club, add run_id={DEFAULT_ID} or any other name."
 
@@ -174,35 +176,54 @@ def host_config(
             defaults={**defaults, **verbatim(recipe)},
         )
 
-    config = loaded_for_host(loaded, name)
+    config = loaded_for_host(loaded, name, given | recipe.keys() | fixed.keys())
     use_proxy(config.mesh.proxy)
     return config, given | recipe.keys()
 
 
-def loaded_for_host(load: Callable[[Mapping[str, Any]], RunConfig], name: str = "") -> RunConfig:
-    """Return a host's config with the revision of the model that her club has begun with. Raises ConfigError.
+def loaded_for_host(
+    load: Callable[[Mapping[str, Any]], RunConfig], name: str = "", named: Collection[str] = ()
+) -> RunConfig:
+    """Return a host's config with the defaults and the model's revision that her club has begun with.
 
     Args:
         load: returns the config of the command, given the defaults of its settings.
         name: hers, if the command has one.
+        named: the keys of the settings that people have chosen.
+
+    Raises ConfigError.
     """
     try:
         config = load(DEFAULTS)
     except ValueError:  # the Hub's newest commit may be of a kind that Tessera refuses
         if (pinned := _with_a_clubs_revision(load, name)) is None:
             raise
-        return pinned
+        config = pinned
     training = Training.find(config.run_id, name)
     club = ClubFolder.at(training.folder) if training else None
-    if (
-        club is None
-        or not club.notice.founders
-        or club.notice.settings.get("model.pretrained") != config.model.pretrained
-    ):
+    if training is None or club is None or not club.notice.founders:
         return config
-    revision = club.notice.settings.get("model.revision", "")
-    # The Hub may have another config.json by now.
-    return load({**DEFAULTS, "model.revision": revision}) if revision not in ("", config.model.revision) else config
+    defaults = dict(DEFAULTS)
+    settings = club.notice.settings
+    if settings.get("model.pretrained") == config.model.pretrained and settings.get("model.revision"):
+        defaults["model.revision"] = settings["model.revision"]
+        if settings["model.revision"] != config.model.revision:  # the Hub may have another config.json by now
+            config = load(defaults)
+    known = {version.settings for version in club.notice.versions}
+    # Any other value was named then, and is left out on purpose now. A network profile has chosen codecs.
+    first = {
+        key: value
+        for key, value in as_written(first_settings(training)).items()
+        if key in named or key.startswith("codec.") or (value == omitted().get(key) and key not in SOURCE)
+    }
+    former = unnamed_differences(first, config, named)
+    if not former or settings_hash(asked_settings(config)) in known:
+        return config
+    with contextlib.suppress(ValueError):  # then it is no repeated command
+        repeated = load(defaults | verbatim(former))
+        if settings_hash(asked_settings(repeated)) in known:
+            return repeated
+    return load(defaults | verbatim(inherited(first, config, named)))
 
 
 def _with_a_clubs_revision(load: Callable[[Mapping[str, Any]], RunConfig], name: str) -> RunConfig | None:

@@ -91,7 +91,7 @@ def inherited_settings(club: ClubFolder) -> tuple[dict[str, Any], dict[str, Any]
     """Return what a successor's config begins with, and what the club sets in place of her file. Raises OSError."""
     settings = club.notice.settings
     fixed = {key: value for key, value in settings.items() if key.startswith(OF_THE_CLUB)}
-    if layers := settings.get("layout.layers_per_stage"):  # a notice leaves out defaults, but a host has others
+    if layers := settings.get("layout.layers_per_stage"):  # a notice may leave it out, and a host has another default
         fixed["layout.stages"] = len(layers)
     fixed |= {key: settings.get(key, "") for key in SOURCE} | _own_model(club)
     recipe = {key: value for key, value in club.notice.recipe.items() if is_in_recipe(key, value)}

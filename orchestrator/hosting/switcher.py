@@ -54,9 +54,9 @@ from orchestrator.joining.background import Waiting
 from orchestrator.joining.clock import logging_failures
 from orchestrator.joining.role import NothingToDoError, Role, RunEnded, StartOverError
 from orchestrator.joining.state_disk import place_state
+from orchestrator.migrations.stored_settings import completed
 from orchestrator.telemetry.incidents.incident import all_names, names
 from orchestrator.trustee.members import FURTHER_MACHINE
-from sharding.config import LayoutConfig
 
 OVERDUE_S = 3 * rule.BEAT_S
 """No run starts with a lab that has been silent for this long."""
@@ -454,7 +454,7 @@ class SwitchingLab:
         speeds, cut = self._speeds[2]
         if self._rule is None or self._rule[0] != (inputs, speeds):
             notes = RunNotes.read(self._folder, notice.number)
-            wait_s = notice.settings.get("layout.lost_lab_wait_s", LayoutConfig.lost_lab_wait_s)
+            wait_s = completed(notice.settings)["layout.lost_lab_wait_s"]
             if any(charters[-1].seat(founder.peer_id) is None for founder in notice.founders):
                 wait_s = 0.0  # a lab that the trustees have removed does not return
             made = rule.SwitchRule(

@@ -33,7 +33,6 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from actors.transport.security.succession import Succession
 from checkpoint.format.errors import StoreError
-from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument, verbatim
 from orchestrator.config.home_threads import with_most_cores
 from orchestrator.config.loading import load, plain_values
@@ -44,10 +43,11 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.doctor.greeting import Greeter
 from orchestrator.doctor.reachability import reachable
 from orchestrator.joining.packages import install_needed
+from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.run.local.join_lock import joined_folder
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL
-from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, with_own_source
+from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, shared_meaning, with_own_source
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
@@ -149,7 +149,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     site = {"has_ticket": True, "participants": [ticket.name], "contacts": [one for _, one in ticket.addresses]}
     install_needed(ticket.settings)
     ticket.s3.adopt()
-    defaults = {"run_id": verbatim(ticket.run_id)}  # this machine's settings may refer to it
+    defaults = verbatim({**shared_meaning({}), "run_id": ticket.run_id})  # this machine's settings may refer to the id
     if ticket.adapts:
         defaults["local.dtype"] = "auto"
         defaults["local.compile"] = "auto"

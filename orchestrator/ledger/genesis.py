@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from orchestrator.migrations.stored_settings import completed_sections
 
 
 class LedgerError(ValueError):
@@ -43,6 +44,11 @@ class Genesis:
     def view(self) -> CommittedView:
         """The run's first view."""
         return CommittedView.first(self.members)
+
+    @property
+    def all_settings(self) -> dict[str, dict[str, Any]]:
+        """The settings with the meaning of those that they leave out."""
+        return completed_sections({name: one for name, one in self.settings.items() if isinstance(one, Mapping)})
 
     @property
     def config_hash(self) -> str:

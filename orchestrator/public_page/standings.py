@@ -105,7 +105,7 @@ class Standings:
     def begin(self, genesis: Genesis, read: Read) -> None:
         """The run starts or is resumed."""
         checkpoint = genesis.settings.get("checkpoint", {})
-        rule = TypeAdapter(SharesConfig).validate_python(genesis.settings.get("shares", {}))
+        rule = TypeAdapter(SharesConfig).validate_python(genesis.all_settings["shares"])
         costs = [round(cost * UNITS) for cost in stage_costs(genesis, rule)]
         start = Start(start_id(genesis), checkpoint.get("first_timeline", 0), costs)
         self.starts.append(start)

@@ -15,8 +15,6 @@ from omegaconf import OmegaConf
 
 from actors.run_events.driver import SettingChanged
 from checkpoint.format.manifest import CHANGES, LEVEL, Manifest
-from orchestrator.compat.setting_names import with_new_names
-from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
@@ -25,6 +23,8 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import has_other_ids, has_same_samples, has_same_tokens, holds_out
 from orchestrator.data.samples.mix import shares_of
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
+from orchestrator.migrations.setting_names import with_new_names
+from orchestrator.migrations.stored_settings import completed_sections
 from orchestrator.output.shareable import shareable
 from orchestrator.saved import format_1
 from orchestrator.saved.saved_tokenizer import advice
@@ -121,7 +121,7 @@ def saved_settings(manifest: Manifest) -> Settings:
         stored = with_new_names(stored) | {"codec": {"name": "dense"}}
         if stored.get("data", {}).get("tokenizer") == "bytes":
             stored["data"]["tokenizer_hash"] = "bytes"
-    return with_defaults(stored) if stored else {}
+    return completed_sections(stored) if stored else {}
 
 
 @lru_cache(maxsize=16)

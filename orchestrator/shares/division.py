@@ -69,9 +69,10 @@ def data_of(run: CountedRun, versions: Sequence[VersionData]) -> VersionData | N
 
 def stated_rule(run: CountedRun) -> SharesConfig | None:
     """Return the rule that a run's participants have signed; None if it has only defaults. Raises LedgerError."""
-    stated = run.stored.genesis.settings.get("shares") if run.has_signed_settings else None
+    genesis = run.stored.genesis
+    stated = genesis.settings.get("shares") if run.has_signed_settings else None
     try:
-        return TypeAdapter(SharesConfig).validate_python(stated) if stated else None
+        return TypeAdapter(SharesConfig).validate_python(genesis.all_settings["shares"]) if stated else None
     except ValidationError:
         raise LedgerError(f"Run {run.stored.genesis.run_id} has a rule for shares that is not known here.") from None
 
@@ -80,7 +81,7 @@ def stage_costs(genesis: Genesis, rule: SharesConfig) -> list[Fraction]:
     """Return each stage's part of the model, so that runs with other layouts compare."""
     costs = parameters_of(genesis)
     if rule.stage_cost == "compute":
-        costs[0] -= embedding_parameters(ModelConfig(**genesis.settings["model"]))
+        costs[0] -= embedding_parameters(ModelConfig(**genesis.all_settings["model"]))
     elif rule.stage_cost == "equal":
         costs = [1] * len(costs)
     return [Fraction(cost, sum(costs)) for cost in costs]

@@ -68,7 +68,7 @@ class StoredRun:
         fields = mailbox.open_document("genesis", data)
         genesis = self.genesis = Genesis.from_dict(fields.take("genesis"))
         genesis.check()
-        self.checkpoint = _CHECKPOINT.validate_python(genesis.settings.get("checkpoint"))
+        self.checkpoint = _CHECKPOINT.validate_python(genesis.all_settings["checkpoint"])
         self.owner = PublicKey.parse(self.checkpoint.owner)
         text = endorsement_text(genesis.run_id, genesis.authority)
         if not self.owner.has_signed(text, mailbox.binary(fields, "endorsement")):
@@ -85,7 +85,7 @@ class StoredRun:
     @cached_property
     def model(self) -> LayerShares:
         """Its layers and stages. Raises ValueError."""
-        settings = self.genesis.settings
+        settings = self.genesis.all_settings
         model = _MODEL.validate_python(settings.get("model"))
         return LayerShares.of(model, _LAYOUT.validate_python(settings.get("layout")))
 

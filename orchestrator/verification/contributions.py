@@ -32,7 +32,7 @@ class Contribution:
 
 def parameters_of(genesis: Genesis) -> list[int]:
     """Return the parameters of each stage of a run."""
-    model = ModelConfig(**genesis.settings["model"])
+    model = ModelConfig(**genesis.all_settings["model"])
     layout = genesis.settings["layout"]
     return [stage_parameters(model, stage) for stage in partition(model, layout["stages"], layout["layers_per_stage"])]
 

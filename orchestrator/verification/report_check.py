@@ -8,11 +8,11 @@ from typing import Any, Generic, TypeVar
 
 from actors.serving.config import SHARED_SERVE_SETTINGS
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.compat.setting_names import NEW_NAMES, with_old_names
-from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import MEASURED_SETTINGS
 from orchestrator.data.lessons.scores import set_figures
 from orchestrator.ledger.genesis import Genesis
+from orchestrator.migrations.setting_names import NEW_NAMES, with_old_names
+from orchestrator.migrations.stored_settings import completed_sections
 from orchestrator.output.files import plain
 from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.report.step_series import STEP_PEAKS, VALIDATION_PEAKS, step_entry
@@ -57,7 +57,7 @@ def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
     if report["run_id"] != genesis.run_id:
         yield f"It is the report of run {report['run_id']}, and the decisions are those of run {genesis.run_id}."
     signed = plain(genesis.settings)
-    implied = plain(with_old_names(with_defaults(signed)))  # a report may lack these, but cannot have other values
+    implied = plain(with_old_names(completed_sections(signed)))  # a report may lack these, but has no other values
     for section, agreed in signed.items():
         shown = report["config"].get(section, {})
         for key, value in implied[section].items() if section not in LOCAL else ():

@@ -8,11 +8,11 @@ import pytest
 import yaml
 
 from orchestrator.cli.main import main
-from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.loading import as_dict, load
 from orchestrator.config.old_settings import renamed_arguments
 from orchestrator.config.run_config import ConfigError
+from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.run.participants.run_settings import flat
 from tests.releases.conftest import only
 

@@ -24,8 +24,9 @@ from orchestrator.hosting.folder.host_record import DEFAULT_ID, Training
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import pinned_checkpoints
 from orchestrator.joining.state_disk import make_kept_folder
+from orchestrator.migrations.stored_settings import completed, omitted
 from orchestrator.run.features.evaluations import check_tasks
-from orchestrator.run.participants.run_settings import flat, is_decided, may_share
+from orchestrator.run.participants.run_settings import flat, is_decided, may_share, shared_meaning
 from orchestrator.trustee.members import check_hosted_trustees
 from sharding.generic.version import requirement
 from sharding.plan.steering import GO_BACK, MIX, STEERABLE
@@ -99,9 +100,13 @@ def with_own_store(config: RunConfig, folder: Path) -> RunConfig:
 
 def asked_settings(config: RunConfig) -> dict[str, Any]:
     """Return the settings of a config that cannot change once its training run has begun."""
-    found = {key: value for key, value in flat(as_dict(config)) if is_decided(key) and key not in MEASURED_SETTINGS}
+    found = {key: value for key, value in flat(as_dict(config)) if _is_asked(key)}
     plain: dict[str, Any] = json.loads(json.dumps(found | {"checkpoint.url": config.checkpoint.url}))
     return plain
+
+
+def _is_asked(key: str) -> bool:
+    return is_decided(key) and key not in MEASURED_SETTINGS
 
 
 def is_in_recipe(key: str, value: Any) -> bool:
@@ -114,18 +119,21 @@ def is_in_recipe(key: str, value: Any) -> bool:
 
 
 def settings_hash(asked: Mapping[str, Any]) -> str:
-    """Return `Version.settings`. Defaults are left out, so that a release with a new setting gives the same hash."""
-    defaults = asked_settings(RunConfig())
-    own = {key: value for key, value in asked.items() if value != defaults.get(key)}
+    """Return `Version.settings`. Equal settings have one hash in all releases."""
+    own = {key: value for key, value in asked.items() if value != omitted().get(key)}
     # club.yaml has gained it, and a command of 0.7.0 must still be recognised when it is repeated.
     own.pop("train.similar_questions", None)
     return digest(json.dumps(own, sort_keys=True).encode())[:16]
 
 
+def first_settings(training: Training) -> dict[str, Any]:
+    """Return the `asked_settings` of the club's first training run, also those that its release did not know."""
+    return completed(training.asked, _is_asked) if training.asked else {}
+
+
 def changed_settings(training: Training, asked: Mapping[str, Any]) -> list[str]:
     """Return the keys of the `asked_settings` that differ from those of the club's first training run."""
-    first = asked_settings(RunConfig()) | training.asked if training.asked else {}
-    return [key for key, value in first.items() if asked.get(key, value) != value]
+    return [key for key, value in first_settings(training).items() if asked.get(key, value) != value]
 
 
 def check_unchanged(training: Training, asked: Mapping[str, Any]) -> None:
@@ -171,7 +179,7 @@ def _set_line(training: Training, key: str, asked: Mapping[str, Any]) -> str:
 def as_noticed(config: RunConfig, notice: Notice) -> RunConfig:
     """Return the host's config with all that a notice decides. Raises ConfigError."""
     given = {key: value for key, value in flat(as_dict(config)) if not is_decided(key)}
-    given |= {key: value for key, value in notice.settings.items() if is_decided(key)}
+    given |= {key: value for key, value in shared_meaning(notice.settings).items() if is_decided(key)}
     given = with_noticed_sources(given, notice) | {"data.fingerprint": notice.data.fingerprint}
     if notice.serves:
         given |= {"data.source": NO_CORPUS, "data.mix": []}

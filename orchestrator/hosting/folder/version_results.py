@@ -20,9 +20,9 @@ from orchestrator.data.lessons.scores import Scores
 from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.formats.notice import Notice
 from orchestrator.hosting.formats.versions import Phase, Version, VersionState, version_of
+from orchestrator.migrations.stored_settings import completed
 from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.plan.steering import LAST_STEP, History
-from sharding.train_config import TrainConfig
 
 READABLE = (CheckpointState.GOOD, CheckpointState.DIVERGED)
 
@@ -81,7 +81,7 @@ def _added_steps(manifest: Manifest, notice: Notice) -> int:
     first = notice.in_training.first_timeline if notice.in_training and has_cuts else notice.first_timeline
     if manifest.id.timeline < first:  # it is of an earlier version
         return 0
-    configured = int(notice.settings.get(LAST_STEP, TrainConfig.steps))
+    configured = int(completed(notice.settings)[LAST_STEP])
     with contextlib.suppress(ValueError, TypeError):
         history = History.from_text(str(manifest.data_position.get(CHANGES, "")))
         return int(history.values.get(LAST_STEP, configured)) - configured

@@ -12,11 +12,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from checkpoint.sealing.charter import short_code
-from orchestrator.config.loading import as_dict
-from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.formats.charters import founding_lines
 from orchestrator.hosting.formats.notice import Notice
-from orchestrator.run.participants.run_settings import flat
+from orchestrator.migrations.stored_settings import completed, omitted
 
 Terms = Mapping[str, Any]
 
@@ -51,7 +49,7 @@ _LONGEST_VALUE = 80
 
 def terms_of(notice: Notice) -> dict[str, Any]:
     """Return all that an approval of a notice with founders covers, as JSON would give it back."""
-    settings = _defaults() | notice.settings
+    settings = completed(notice.settings)
     terms = {key: value for key, value in notice.settings.items() if key not in _NOT_COVERED}
     terms[_FOUNDERS] = [notice.charters[0].digest, *sorted(f"{one.name} {one.stage}" for one in notice.founders)]
     if notice.labs is not None and notice.labs.cuts:
@@ -98,8 +96,8 @@ def approval_lines(notice: Notice, approved: Terms | None = None) -> Iterator[st
     if approved is not None or notice.is_founded_in_advance:
         yield from training_lines(notice)
     if approved is not None and (keys := unapproved_keys(approved, notice)):
-        before = _defaults() | dict(approved)
-        now = _defaults() | terms_of(notice)
+        before = completed(approved)
+        now = completed(terms_of(notice))
         changes = (_change(key, before.get(key), now.get(key)) for key in keys)
         yield f"Changed since your last approval: {', '.join(changes)}."
     yield from founding_lines(notice.charters[-1], approval_code(notice, approved))
@@ -111,17 +109,12 @@ def training_lines(notice: Notice) -> Iterator[str]:
     tokens = sum(source.tokens for source in version.sources)
     size = f"{tokens:,} tokens and " if len(version.sources) == 1 and tokens > 1 else ""  # a mix has weights there
     yield f"Corpus: {version.data}, with {size}the fingerprint {notice.data.fingerprint}."
-    defaults = _defaults()
-    settings = defaults | notice.settings
+    settings = completed(notice.settings)
     for title, keys in _SHOWN.items():
         yield f"{title}: {' '.join(_setting(key, settings[key]) for key in keys if settings[key] != '')}"
     hidden = {"data.source", "mesh.hosted", *_NOT_COVERED, *(key for keys in _SHOWN.values() for key in keys)}
-    others = (key for key, value in notice.settings.items() if key not in hidden and value != defaults.get(key))
+    others = (key for key, value in notice.settings.items() if key not in hidden and value != omitted().get(key))
     yield f"Other settings: {' '.join(_setting(key, settings[key]) for key in others)}"
-
-
-def _defaults() -> dict[str, Any]:
-    return dict(flat(as_dict(RunConfig())))
 
 
 def _setting(key: str, value: object) -> str:

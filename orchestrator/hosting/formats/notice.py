@@ -35,9 +35,9 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.formats.charters import obeys
 from orchestrator.hosting.formats.labs import AUTOMATIC, LabsPlan, SignedCut
 from orchestrator.hosting.formats.versions import Phase, Version, VersionState, version_of
+from orchestrator.migrations.stored_settings import completed
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.invitations import RunData, write_roster
-from sharding.train_config import TrainConfig
 
 SIGNED = b"tessera/notice/1\n"
 LEVEL_OF_FIRST_NOTICES = 11
@@ -406,7 +406,7 @@ def with_first_version(notice: Notice) -> Notice:
     """Return a notice about a club's first version, with what its settings say of that."""
     settings = notice.settings
     if not notice.serves:
-        steps = settings.get("train.steps", TrainConfig.steps)
+        steps = completed(settings)["train.steps"]
         first = Version(1, run=run_hash(notice), first_timeline=notice.first_timeline, steps=steps)
         return replace(notice, versions=(first,))
     id = CheckpointId(settings.get("checkpoint.resume_timeline", 0), settings.get("checkpoint.resume_commit", 0))

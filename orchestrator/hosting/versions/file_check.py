@@ -23,6 +23,7 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.start import printable
 from orchestrator.hosting.versions.contributions import MAX_BYTES, MAX_WAITING, Contribution, Contributions, State
 from orchestrator.hosting.versions.feedback import Feedback
+from orchestrator.migrations.stored_settings import completed
 from orchestrator.run.preparation.data_summary import file_lines, reading_lines
 from orchestrator.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.telemetry.format.text import size
@@ -134,7 +135,7 @@ def _has_pairs(club: ClubFolder, path: Path, field: str) -> bool:
 
 def _settings(club: ClubFolder, path: Path, field: str) -> tuple[DataConfig, TrainConfig]:
     hashed = club.notice.data.tokenizer_hash
-    train = TrainConfig(seq_len=club.notice.settings.get("train.seq_len", TrainConfig.seq_len), validate_every=0)
+    train = TrainConfig(seq_len=completed(club.notice.settings)["train.seq_len"], validate_every=0)
     if field == PAIR_FIELD:
         train = replace(train, objective="dpo", seq_len=max(train.seq_len, CHAT_TOKENS))
     return DataConfig(str(path), field, stored_tokenizer(club.url, hashed), holdout=0.0, tokenizer_hash=hashed), train

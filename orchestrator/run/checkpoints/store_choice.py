@@ -17,12 +17,12 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.format.manifest import CHANGES, Manifest
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import canonical_url, is_same_folder
-from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import as_dict, shared_values
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.ledger.genesis import settings_hash
 from orchestrator.ledger.shares_config import SharesConfig
+from orchestrator.migrations.stored_settings import as_hashed
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.given_up import arguments, without_choice
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
@@ -181,7 +181,7 @@ def _training(config: RunConfig) -> dict[str, object]:
 def _folder_name(config: RunConfig) -> str:
     """Return a name that differs for another training run, another experiment with it, or another start."""
     settings = config.checkpoint
-    values = without_added_defaults(as_dict(config))
+    values = as_hashed(as_dict(config))
     start = [settings.resume, settings.resume_timeline, settings.resume_commit, settings.skip_steps]
     experiment = {name: values.get(name) for name in ("emulate", "faults", "churn")}
     return settings_hash({**_training(config), **experiment, "start": start})[:HASH_DIGITS]

@@ -11,10 +11,10 @@ from typing import Any
 import yaml
 
 from actors.serving.config import SHARED_SERVE_SETTINGS
-from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NAMED_SOURCES, NO_CORPUS, STANDARD_LIBRARY, TEMPLATE_ENDINGS, is_hub_name
+from orchestrator.migrations.stored_settings import as_hashed, completed, omitted
 from sharding.pretrained.hub import HUB_NAME, is_model_source
 
 DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus", "shares")
@@ -65,7 +65,7 @@ def is_decided(key: str) -> bool:
 def shared_settings(config_text: str) -> dict[str, Any]:
     """Return what a participant needs to know of a run's config, which is YAML.
 
-    Defaults are left out, except for those that depend on other settings: the model's sizes and the codec's name.
+    To keep tickets short, it leaves out what `shared_meaning` fills in again.
     """
     return _shared(yaml.safe_load(config_text))
 
@@ -75,6 +75,11 @@ def shared_settings_of(config: RunConfig) -> dict[str, Any]:
     return _shared(json.loads(json.dumps(as_dict(config))))
 
 
+def shared_meaning(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return all shared settings of a ticket or a notice, so that none is left to this release's defaults."""
+    return completed(settings, lambda key: key not in (*SOURCE, ADAPTER) and may_share(key, omitted()[key]))
+
+
 def for_level(settings: Mapping[str, Any], level: int) -> dict[str, Any]:
     """Return shared settings that every release of a run's level can read. Without `data.splits` it only reads more."""
     needed = {"data.splits": SPLITS_LEVEL} | dict.fromkeys(_CARRIED_OVER, CARRIED_OVER_LEVEL)
@@ -82,12 +87,11 @@ def for_level(settings: Mapping[str, Any], level: int) -> dict[str, Any]:
 
 
 def _shared(values: dict[str, Any]) -> dict[str, Any]:
-    defaults = dict(flat(as_dict(RunConfig())))
-    given = dict(flat(without_added_defaults(values)))
+    given = dict(flat(as_hashed(values)))
     found = {
         key: value
         for key, value in given.items()
-        if may_share(key, value) and (key.startswith(("model.", "codec.name")) or value != defaults.get(key))
+        if may_share(key, value) and (key.startswith(("model.", "codec.name")) or value != omitted().get(key))
     }
     sources = {"data.source": STANDARD_LIBRARY, "data.mix": [], "data.validation": "", "data.chat_template": ""}
     sources |= {"data.ordinary": [], "data.replay": ""}

@@ -27,9 +27,9 @@ from actors.run_events.steering import SettingsSteered
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
-from orchestrator.compat.setting_names import with_old_names
 from orchestrator.installation.versions import versions
 from orchestrator.ledger.cuts import first_era
+from orchestrator.migrations.setting_names import with_old_names
 from orchestrator.output.evaluations import read_figures
 from orchestrator.output.files import Journal, dump, plain, write_atomic
 from orchestrator.output.shareable import shareable_report

@@ -104,10 +104,10 @@ class Homes:
         return self.output.getvalue()
 
     def host(self, *settings, **options):
-        config = prepared(loaded_for_host(lambda defaults: load("club.yaml", settings, defaults=defaults)))
+        given = given_keys("club.yaml", settings)
+        config = prepared(loaded_for_host(lambda defaults: load("club.yaml", settings, defaults=defaults), "", given))
         asked = host.HostOptions("Olga", port=self.port, address="127.0.0.1", **options)
         training = host.training_of(config, asked)
-        given = given_keys("club.yaml", settings)
         return host.HostCommand(config, training, asked, self.console, lambda text: None, given, system=self.system)
 
     def start_host(self, *settings, **options):

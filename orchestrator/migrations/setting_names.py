@@ -1,4 +1,4 @@
-"""The settings of the first release that have other names today."""
+"""The settings of earlier releases that have other names today, or are gone."""
 
 from __future__ import annotations
 
@@ -33,6 +33,8 @@ NEW_NAMES = {
     "checkpoint.resume_history": "checkpoint.resume_timeline",
 }
 """Old key -> the key that has its meaning."""
+RETIRED: dict[str, str] = {}
+"""Key of a setting that is gone -> why nobody needs it. Stored configs and remembered commands still have it."""
 
 
 def with_new_names(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:

@@ -1,0 +1,68 @@
+"""What a command that continues a training takes over from it: the settings that the user has not named."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from pydantic_core import to_jsonable_python
+
+from orchestrator.config.resolution import values_by_key
+from orchestrator.config.run_config import RunConfig
+from orchestrator.config.settings import RESULTS
+
+_MODEL = ("model.", "data.tokenizer", "layout.layers_per_stage")
+_SOURCE = (
+    *(f"data.{name}" for name in ("source", "mix", "field", "encoding", "format", "split_at_marks", "splits")),
+    "data.id_type",
+)
+_RANKS = ("local.tensor_shares", "local.sequence_parallel")
+BELONG_TO = {
+    "model.preset": _MODEL,
+    "model.pretrained": _MODEL,
+    "model.adapter": _MODEL,
+    "model.block": ("model.block_options",),
+    "model.num_layers": ("layout.layers_per_stage",),
+    "model.rope_scaling": ("model.rope_original_positions",),
+    "data.source": _SOURCE,
+    "data.mix": _SOURCE,
+    "data.tokenizer": ("data.tokenizer_revision", "data.vocab_size"),
+    "train.steps": ("train.epochs",),
+    "train.epochs": ("train.steps",),
+    "train.objective": ("train.similar_questions", "data.ordinary", "data.replay", "optimizer.lr"),
+    "optimizer.name": ("optimizer.options",),
+    "codec.name": ("codec.",),
+    "averaging.interval": ("averaging.flowing",),
+    "averaging.outer_optimizer": ("averaging.outer_options",),
+    "layout.stages": (
+        *("layout.layers_per_stage", "layout.reserved_stages", "layout.max_model_share"),
+        *("codec.overrides", "local.overrides"),
+    ),
+    "layout.replicas": ("layout.max_replicas", "local.overrides"),
+    "local.tensor_parallel": _RANKS,
+}
+"""A setting -> the beginnings of the keys whose stored values were chosen for its stored value."""
+
+
+def as_written(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings, by keys, as a user writes them: with `auto`, and without what a run has found out."""
+    automatic = {f"train.{name}": "auto" for name in ("seq_len", "steps") if values.get(f"train.auto_{name}")}
+    return {key: value for key, value in values.items() if key not in RESULTS} | automatic
+
+
+def unnamed_differences(stored: Mapping[str, Any], config: RunConfig, named: Collection[str]) -> dict[str, Any]:
+    """Return the stored value of each setting that the config has otherwise, although the user has not named it."""
+    return {key: value for key, value in _differences(stored, config).items() if key not in named}
+
+
+def inherited(stored: Mapping[str, Any], config: RunConfig, named: Collection[str]) -> dict[str, Any]:
+    """Return the `unnamed_differences`, without those that belong to a value which the user has changed."""
+    changed = _differences(stored, config).keys() & named
+    outdated = tuple(start for key in changed for start in BELONG_TO.get(key, ()))
+    found = unnamed_differences(stored, config, named)
+    return {key: value for key, value in found.items() if not key.startswith(outdated)}
+
+
+def _differences(stored: Mapping[str, Any], config: RunConfig) -> dict[str, Any]:
+    now = as_written(to_jsonable_python(values_by_key(config)))
+    return {key: value for key, value in as_written(stored).items() if now.get(key, value) != value}
