@@ -6,6 +6,7 @@ import signal
 import sys
 
 from orchestrator.installation.import_path import HiddenPackageError, check_packages
+from orchestrator.run.participants.secret_arguments import hide_own_arguments
 
 YOUNG_OBJECTS = 50_000
 """Garbage is collected after this many new objects. With the default of 700, it is searched all through the imports."""
@@ -20,6 +21,7 @@ def main() -> int:
         signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2))
     gc.set_threshold(YOUNG_OBJECTS)
     try:
+        hide_own_arguments()
         check_packages()
         from orchestrator.run.ending.own_process import prepare_own_process
 

@@ -179,20 +179,18 @@ def _add_join(commands: Subcommands) -> None:
         "join",
         _join,
         "Join a run, with a ticket from the run's owner or with a public line.",
-        "tessera join tessera1-...",
+        "tessera join - < ticket.txt",
         "tessera join",
         "tessera join tessera-open1-... --name Ada",
         "tessera join tessera1-... --background --hours 22-7 --up 10mbit",
         "tessera join tessera1-... local.device=cuda mesh.listen=0.0.0.0:7000 mesh.advertise=203.0.113.5:7000",
     )
     join.add_argument(
-        "ticket", nargs="?", default="", metavar="TICKET", help="what `tessera ticket` has printed; a club remembers it"
+        "ticket", nargs="?", default="", metavar="TICKET", help="- reads it from stdin; a club remembers it"
     )
     settings = join.add_argument("set", nargs="*", metavar="section.key=value", help="settings of this machine")
     complete_with(settings, complete_assignment)
-    join.add_argument(
-        "--ticket-file", default="", metavar="FILE", help="read the ticket there, so that no process list shows it"
-    )
+    join.add_argument("--ticket-file", default="", metavar="FILE", help="read the ticket there")
     join.add_argument(
         "--sites", default="", metavar="FILE", help="only declare your lab as this participants file has it, and end"
     )

@@ -16,6 +16,7 @@ from orchestrator.cli.completion import complete
 from orchestrator.cli.path_arguments import named_paths, replace_file_urls
 from orchestrator.output.standard_streams import standard_console
 from orchestrator.run.participants.pasted_ticket import packed_tickets, with_clean_ticket
+from orchestrator.run.participants.secret_arguments import with_piped_tickets
 
 RENAMED = {"drop": "remove-voters"}
 """Subcommands of earlier versions -> their names. An old name works, with a warning."""
@@ -38,9 +39,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if given[:3] == ["join", "tessera", "join"]:  # the page's whole command was pasted after a typed one
                 del given[1:3]
             if given[:1] in (["join"], ["doctor"]):
-                given[1:] = with_clean_ticket(given[1:])
+                given[1:] = with_clean_ticket(with_piped_tickets(given[1:]))
             elif given[:2] == ["slurm", "join"]:
-                given[2:] = with_clean_ticket(given[2:])
+                given[2:] = with_piped_tickets(with_clean_ticket(given[2:]))
             elif packed_tickets(" ".join(given)):  # any other message would repeat it
                 sys.stderr.write("tessera: A ticket is for `tessera join` or `tessera doctor` only.\n")
                 return 2

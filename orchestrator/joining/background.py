@@ -23,6 +23,7 @@ from orchestrator.joining.ticket_file import without_secret
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.local.join_lock import joined_folder, own_folders, running_join
 from orchestrator.run.participants.pasted_ticket import with_clean_ticket
+from orchestrator.run.participants.secret_arguments import conceal
 from orchestrator.telemetry.sinks.wandb_sink import end_service
 
 WAIT_INTERVAL_S = 1.0
@@ -51,10 +52,11 @@ def own_command(*without: str) -> list[str]:
 def start_in_background(run_id: str, name: str, console: Console) -> int:
     """Start this command again without a terminal; return the exit code."""
     log = joined_folder(run_id, name) / "join.log"
+    command, hidden = conceal(own_command(BACKGROUND))
     with log.open("ab") as output:
         process = subprocess.Popen(
-            own_command(BACKGROUND),
-            env={**os.environ, STARTED_AGAIN: "1"},
+            command,
+            env={**os.environ, **hidden, STARTED_AGAIN: "1"},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -205,13 +207,15 @@ def comes_back(folder: Path, outcome: str, worked_s: float, *, has_slept: bool =
 def start_again() -> None:
     """Replace this process by one with the same command line, because Ray cannot be started twice in one process."""
     end_service()
-    os.execve(sys.executable, own_command(), {**os.environ, STARTED_AGAIN: "1"})
+    command, hidden = conceal(own_command())
+    os.execve(sys.executable, command, {**os.environ, **hidden, STARTED_AGAIN: "1"})
 
 
 def start_other(arguments: Sequence[str]) -> None:
     """Replace this process by another `tessera` command, as if its person had typed that in this terminal."""
     environment = {key: value for key, value in os.environ.items() if key != STARTED_AGAIN}
-    os.execve(sys.executable, [*PROGRAM, *arguments], environment)
+    command, hidden = conceal([*PROGRAM, *arguments])
+    os.execve(sys.executable, command, environment | hidden)
 
 
 def pause(run_id: str, console: Console, *, resume: bool) -> int:

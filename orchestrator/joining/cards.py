@@ -26,6 +26,7 @@ from orchestrator.joining.background import PROGRAM, STARTED_AGAIN
 from orchestrator.joining.minimums import Machine, disk_room, fitting_settings
 from orchestrator.output.files import write_atomic
 from orchestrator.run.local.join_lock import FURTHER_SEAT, present_joins
+from orchestrator.run.participants.secret_arguments import conceal
 from orchestrator.run.public.messages import Terms
 from sharding.measurement.card_lists import CUDA, card_id, card_variable, complete_lists, only_card
 
@@ -108,12 +109,13 @@ def start_cards(folder: Path, cards: Sequence[int], share: Share, arguments: Seq
     os.environ.update(only_card(first) | {SHARE: _SHARE.dump_json(share).decode()})
     note_card(folder)
     inherited = {name: value for name, value in os.environ.items() if name != STARTED_AGAIN}
+    command, hidden = conceal([*PROGRAM, "join", *arguments])
     started = []
     for card in others:
         with (folder / f"join{_seat_of(card)}.log").open("ab") as log:
             process = subprocess.Popen(
-                [*PROGRAM, "join", *arguments],
-                env=inherited | only_card(card) | {SEAT: _seat_of(card)},
+                command,
+                env=inherited | hidden | only_card(card) | {SEAT: _seat_of(card)},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from orchestrator.joining.ticket_file import without_secret
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
+from orchestrator.run.participants.secret_arguments import conceal, reveal
 from orchestrator.run.slurm.job import SlurmError, job_fields, node_count, on_each_node, without_options
 from orchestrator.run.slurm.requeue import is_preempted
 
@@ -35,8 +36,8 @@ def take_seats(arguments: Sequence[str], tickets: Sequence[str], *, hosts: bool 
             f"A ticket is one seat, and the job has {node_count()} nodes. Put a ticket for each into one file, and "
             "name that with --ticket-file."
         )
-    command = on_each_node(__name__, *arguments)
-    environment = without_options(os.environ)
+    command, hidden = conceal(on_each_node(__name__, *arguments))
+    environment = without_options(os.environ) | hidden
     environment[TICKETS] = " ".join(tickets)
     environment[HOSTS] = "1" if hosts else ""
     environment["SLURM_LABELIO"] = "1"  # lines begin with their node's number
@@ -57,6 +58,7 @@ def take_seats(arguments: Sequence[str], tickets: Sequence[str], *, hosts: bool 
 
 def main() -> None:
     """Become this node's `tessera join`, or `tessera host`."""
+    reveal()
     tickets = os.environ.pop(TICKETS).split()
     ticket = [without_secret(tickets[int(os.environ["SLURM_NODEID"])])] if tickets else []
     command = ["join", *ticket, *sys.argv[1:]]
@@ -64,7 +66,9 @@ def main() -> None:
         asks_for_run = any(word.startswith(("--continue", "--from", "--serve")) for word in sys.argv[1:])
         further_box = ["join", "--continue"] if asks_for_run else ["join"]
         command = ["host", *sys.argv[1:]] if os.environ["SLURM_NODEID"] == "0" else further_box
-    os.execv(sys.executable, [sys.executable, "-P", "-m", "orchestrator", *command])
+    command, hidden = conceal([sys.executable, "-P", "-m", "orchestrator", *command])
+    os.environ.update(hidden)
+    os.execv(sys.executable, command)
 
 
 if __name__ == "__main__":

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 from pathlib import Path
 
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.participants.pasted_ticket import MAX_PASTED, PREFIX, packed_tickets, wrapped
+from orchestrator.run.participants.pasted_ticket import MAX_PASTED, PREFIX, packed_tickets, tickets_in
 from orchestrator.run.participants.tickets import Ticket
 
 TICKET_FILE = "--ticket-file"
@@ -33,10 +32,7 @@ def read_tickets(path: str) -> list[str]:
         if PREFIX in path:  # the message must not repeat a secret
             raise ConfigError(f"{TICKET_FILE} takes the path of a file, and not the ticket itself.") from None
         raise ConfigError(f"The ticket in {path} cannot be read: {error.strerror}.") from None
-    text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
-    # The whole text finds wrapped tickets, but only the first few.
-    found = [packed for part in (text, *text.splitlines()) for packed in packed_tickets(part)]
-    return [wrapped(packed) for packed in dict.fromkeys(found)]
+    return tickets_in(data)
 
 
 def without_secret(argument: str) -> str:

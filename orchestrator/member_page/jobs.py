@@ -24,6 +24,7 @@ from checkpoint.storage.file_lock import is_locked
 from orchestrator.export.text_stream import without_control_codes
 from orchestrator.hosting.backup import PAGE_JOBS
 from orchestrator.joining.background import PROGRAM, STARTED_AGAIN
+from orchestrator.run.participants.secret_arguments import conceal
 
 MAX_SHOWN = 1 << 15
 """The page gets this many bytes of the end of an output."""
@@ -51,6 +52,7 @@ class Jobs:
     def start(self, kind: str, arguments: Sequence[str], on_success: Callable[[], object] = lambda: None) -> None:
         """Run `tessera` with these arguments. `on_success` is called unless this process is replaced before."""
         environment = {key: value for key, value in os.environ.items() if key not in NOT_INHERITED}
+        command, hidden = conceal([*PROGRAM, *arguments])
         with self._lock:
             self.forget(kind)
             self.folder.mkdir(mode=0o700, exist_ok=True)
@@ -58,8 +60,8 @@ class Jobs:
                 with contextlib.suppress(OSError):  # without locks, only this process knows that it runs
                     fcntl.flock(output, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 process = subprocess.Popen(
-                    [*PROGRAM, *arguments],
-                    env=environment,
+                    command,
+                    env=environment | hidden,
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=output,

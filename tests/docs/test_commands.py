@@ -107,6 +107,8 @@ def parse(command: str) -> None:
             assert main([*arguments, "--dry-run"]) == 0
     elif words[0] == "scripts/with-ray":
         parse(shlex.join(words[1:]))
+    elif words[0] == "echo":
+        parse(command.partition("|")[2].strip())
     elif words[0] == "ray":
         parse_ray(words[1:])
     elif words[0] in ("source", "export", "mkdir"):

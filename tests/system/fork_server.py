@@ -91,6 +91,7 @@ def become(request: dict[str, Any]) -> None:
         choose = engine.choose_device
         engine.choose_device = lambda kind: "cpu" if os.path.exists(no_cards) else choose(kind)
     first, *others = request["arguments"]
+    os.environ.setdefault("TESSERA_HIDDEN_ARGUMENTS", "[]")  # a fork shows none of them, so it need not start anew
     sys.orig_argv = [sys.executable, first, *others]
     sys.argv = others if first in ("-m", "-c") else [first, *others]
     if first == "-m":

@@ -270,7 +270,7 @@ def test_two_people_with_a_bucket_are_hosted_by_a_job_and_then_from_python(seawe
 
     wait_for(lambda: "tessera ticket" in running(), "the host", every=1)
     printed = subprocess.check_output([*command, "ticket", "--name", "Ada"], text=True)
-    (ticket,) = re.findall(r"^tessera join (\S+)", printed, re.MULTILINE)
+    (ticket,) = re.findall(r"tessera1-[\w-]+", printed)
     guest = {"XDG_STATE_HOME": str(tmp_path / "Ada"), "AWS_ACCESS_KEY_ID": "guest", "AWS_ENDPOINT_URL": ""}
     # If the endpoint did not arrive, this keeps the guest from asking Amazon.
     guest["FSSPEC_S3"] = json.dumps({"config_kwargs": {"proxies": {"https": f"http://127.0.0.1:{closed}"}}})

@@ -193,7 +193,7 @@ def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(clust
     assert main(["delegate", "with-ticket", "lab", f"--out={tmp_path / 'lab'}"]) == 0
     ticket = [*forked, "ticket", "with-ticket", "--address", cluster.address, f"--delegate={tmp_path / 'lab'}"]
     line = subprocess.run(ticket, cwd=ROOT, check=True, capture_output=True, text=True).stdout
-    assert line.startswith("tessera join tessera1-")
+    assert line.startswith("echo -n 'tessera1-")
     assert Ticket.decode(line.split()[2]).decision.startswith("1:")
 
     def join(home: str, *settings: str) -> subprocess.Popen[str]:

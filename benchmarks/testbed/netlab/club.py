@@ -225,8 +225,8 @@ class Club:
     def invite(self, friend: Friend, *settings: str) -> None:
         """Print a ticket, and let a friend join with it."""
         printed = self.host.run(*from_guide("ticket --name Ada")[:-1], friend.name)
-        (line,) = (one for one in printed.splitlines() if one.startswith("tessera join"))
-        friend.command = [*line.split()[1:], *settings]
+        (line,) = (one for one in printed.splitlines() if one.startswith("echo"))
+        friend.command = ["join", line.split()[2], *settings]
         friend.switch_on()
 
     def steps(self, run: str = "club") -> list[dict[str, Any]]:

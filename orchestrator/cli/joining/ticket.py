@@ -30,6 +30,7 @@ from orchestrator.run.participants.guest_store import URL, rights_advice, shared
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import for_level, shared_settings
+from orchestrator.run.participants.secret_arguments import STANDARD_INPUT
 from orchestrator.run.participants.site_shares import site_group
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
 from orchestrator.trustee.sealed_run import readers
@@ -156,12 +157,17 @@ def _print_renewal(training: Training, name: str, use_by: int, holder: str) -> i
     sys.stderr.write(
         f"{known} runs this in place of her old command, on the same machine. She keeps all that she has.\n"
     )
-    sys.stdout.write(f"tessera join {replace(ticket, renews=True).encode()}\n")
+    sys.stdout.write(_join_line(replace(ticket, renews=True)))
     return 0
 
 
+def _join_line(ticket: Ticket) -> str:
+    """Shells have `echo` built in, so no process gets the ticket as an argument. The quotes survive a wrapped line."""
+    return f"echo -n '{ticket.encode()}' | tessera join {STANDARD_INPUT}\n"
+
+
 def _print_commands(ticket: Ticket, install: str) -> None:
-    join = f"tessera join {ticket.encode()}\n"
+    join = _join_line(ticket)
     if install:
         sys.stderr.write("The second line is for a machine without Tessera. It first installs uv, Python and torch.\n")
     else:

@@ -1,7 +1,7 @@
 // The forms that run `tessera` commands on this machine. They are never drawn again, so that what is typed stays.
 import {button, byId, call, copyButton, drafts, make, reasonOf, withCode} from '/dom.js';
 
-const TICKET = /(^|&& )tessera join tessera/;
+const TICKET = /\| tessera join -$/m;
 const shown = new Map();
 const forms = [...document.querySelectorAll('#commands form')];
 const formOf = kind => forms.find(one => one.dataset.kind === kind);

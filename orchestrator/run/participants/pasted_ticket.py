@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import json
 import re
 import unicodedata
 import zlib
@@ -46,6 +47,14 @@ def packed_tickets(text: str) -> list[bytes]:
         for beginning in islice(re.finditer(PREFIX, reading, re.IGNORECASE), 20)
     )
     return list(dict.fromkeys(filter(None, found)))
+
+
+def tickets_in(data: bytes) -> list[str]:
+    """Return the complete tickets in the content of a file or a pipe, in their order and in canonical form."""
+    text = data.decode(json.detect_encoding(data), "replace")  # PowerShell writes UTF-16
+    # The whole text finds wrapped tickets, but only the first few.
+    found = [packed for part in (text, *text.splitlines()) for packed in packed_tickets(part)]
+    return [wrapped(packed) for packed in dict.fromkeys(found)]
 
 
 def with_clean_ticket(arguments: Sequence[str]) -> list[str]:

@@ -137,7 +137,7 @@ def test_a_take_over_needs_no_name_of_the_only_club(trained):
 def test_a_late_lab_is_not_told_to_await_a_founding(trained, labs):
     refusal = trained.run("north", "host --sites sites.yml", code=2)
     printed = trained.run("north", f"{advised(refusal, 'tessera ticket')} --name west")
-    (labs.mail / "west.tickets").write_text(re.search(r"tessera join (\S+)", printed)[1])
+    (labs.mail / "west.tickets").write_text(re.search(r"tessera1-[\w-]+", printed)[0])
     (labs.mail / "sites.yml").write_text(f"sites: [{{name: west, up_mbps: 1000, machines: [{CPU}]}}]")
     assert "Leave --sites out" in labs.declare("west", code=2)
     assert not (labs.mail / "west.declaration").exists() and not labs.box("west").exists()

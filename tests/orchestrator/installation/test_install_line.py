@@ -35,7 +35,7 @@ def test_the_line_fetches_uv_installs_and_only_then_joins(tmp_path, monkeypatch,
     short, line = capsys.readouterr().out.splitlines()
 
     program(tmp_path / "new/bin/uv", f'echo "$5"; case "$*" in *{fails}*) exit 1;; esac')
-    program(tmp_path / "new/bin/tessera", 'echo tessera "$@"')
+    program(tmp_path / "new/bin/tessera", "read -r ticket; echo \"echo -n '$ticket' | tessera $*\"")
     program(tmp_path / "bin/curl", f"echo {shutil.which('mv')} new .local")
     (tmp_path / "bin/sh").symlink_to("/bin/sh")
     variables = {"HOME": str(tmp_path), "PATH": str(tmp_path / "bin")}

@@ -184,7 +184,7 @@ def test_the_host_invites_adds_a_file_and_starts_the_next_version(browser, host_
         tab.click(selector="#show-club")
         tab.click("Invite a friend", "summary")
         tab.click("Make the invitation")
-        ticket = next(one for one in finish(page, "invite")[1].splitlines() if one.startswith("tessera join"))
+        ticket = next(one for one in finish(page, "invite")[1].splitlines() if one.endswith("| tessera join -"))
         tab.shows(".ticket .code", ticket)
         tab.contains(".output", "joins club as Di.")
 

@@ -51,7 +51,7 @@ def test_a_phone_and_a_foreign_page_can_run_and_see_no_command(host_page, finish
     assert not Jobs(page.folder).folder.exists()
 
     ask(page, "invite", name="Di")
-    assert "tessera join tessera1-" in finish(page, "invite")[1]
+    assert "echo -n 'tessera1-" in finish(page, "invite")[1]
     assert "tessera1-" not in str(page.call("/api/club", **phone))
     assert not ask(page, "invite/close") and page.job("invite") is None
 

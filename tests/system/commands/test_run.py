@@ -37,7 +37,7 @@ def status_of(owner, run):
 
 def joins(owner, guest, command, *ticket_options):
     """Let a guest join with a new ticket. Return her process, and her name in the run."""
-    ticket = re.search(r"^tessera join (\S+)", owner.run("ticket", *ticket_options), re.MULTILINE)[1]
+    ticket = re.search(r"tessera(-open)?1-[\w-]+", owner.run("ticket", *ticket_options))[0]
     process = guest.spawn([*command, ticket, *GUEST], "output.txt")
     wait_for(lambda: owner.has_said("has joined") or process.poll() is not None, "the guest")
     assert process.poll() is None, guest.said()
