@@ -100,6 +100,10 @@ def run_command(
 ) -> int:
     """Do what `run` does, and return the exit code of the process. In a Ray job, that is 0 also after a clean stop."""
     watcher = watcher or command_watcher(config, console)
+    if config.public.page and not config.public.install:
+        from orchestrator.public_page.offered_wheel import ask_to_publish
+
+        ask_to_publish(console)
     try:
         code = run(command, config, command_line, console, watcher)
     except TerminatedError:  # unlike Ctrl+C, this may be found in a log much later

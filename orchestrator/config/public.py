@@ -9,6 +9,7 @@ from annotated_types import Interval, Unit
 
 DOOR_PORT = 7480
 NO_INSTALL = "none"
+OWN_CODE = "own"
 
 
 @dataclass(frozen=True)
@@ -37,7 +38,7 @@ class PublicConfig:
     resume, since it has the history."""
     install: str = ""
     """The public URL of Tessera's git repository or wheel, from which the page's line installs it. Empty: the page has
-    a wheel of the Tessera that runs here. `none`: the page has no such line."""
+    a wheel of an unchanged release. `own`: also of your changes. `none`: no such line."""
     url: str = ""
     """The URL at which people read the page. Empty: that of its bucket, if `page` is in S3 or GCS."""
     title: str = ""

@@ -7,8 +7,10 @@ import hashlib
 import io
 import re
 import subprocess
+import sys
 import tomllib
 import zipfile
+from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
@@ -18,6 +20,7 @@ from orchestrator.installation.import_path import PACKAGES, ROOT
 from orchestrator.installation.run_configs import (
     BATCH_SCRIPT,
     FACTS,
+    LABS,
     MIXED_CROWD,
     OPEN_PARTICIPANTS,
     ORDINARY,
@@ -29,8 +32,9 @@ from orchestrator.output.shareable import shareable
 
 DISTRIBUTION = "tessera-train"
 WHEEL_NAME = f"tessera_train-{VERSION}-py3-none-any.whl"
-PATTERNS = ("*.py", "py.typed", "*.py.txt", "static/*", "templates/*")
+PATTERNS = ("*.py", "py.typed", "*.py.txt", "static/*", "templates/*", "migrations/*.yaml")
 """The files of a package that belong to it. Nothing else that lies in its folders is packed."""
+_RELEASE_FILE = "orchestrator/installation/release_digest.py"
 _INFO = f"tessera_train-{VERSION}.dist-info"
 _WHEEL = "Wheel-Version: 1.0\nGenerator: tessera\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 _SCRIPTS = "[console_scripts]\ntessera = orchestrator.__main__:main\n"
@@ -41,6 +45,8 @@ class Wheel:
     """A wheel in memory."""
 
     content: bytes
+    source_digest: str
+    """The hash of the files that it was made from. A clone of a release and its installation have the same."""
 
     @property
     def path(self) -> str:
@@ -61,6 +67,7 @@ def own_wheel() -> Wheel:
     else:  # what an editable installation has recorded may be older than the sources
         description = _metadata(project)
         licence = (ROOT / "LICENSE").read_text() if (ROOT / "LICENSE").is_file() else ""
+    source_digest = _source_digest(files, description)
     texts = {"METADATA": description, "WHEEL": _WHEEL, "entry_points.txt": _SCRIPTS, "licenses/LICENSE": licence}
     files |= {f"{_INFO}/{name}": text.encode() for name, text in texts.items()}
     record = [f"{name},sha256={_digest(content)},{len(content)}" for name, content in files.items()]
@@ -71,7 +78,14 @@ def own_wheel() -> Wheel:
             entry = zipfile.ZipInfo(name)
             entry.external_attr = 0o100644 << 16
             archive.writestr(entry, content, zipfile.ZIP_DEFLATED)
-    return Wheel(packed.getvalue())
+    return Wheel(packed.getvalue(), source_digest)
+
+
+def _source_digest(files: Mapping[str, bytes], description: str) -> str:
+    """Build tools word the metadata differently, so only the requirements with a URL count, which may be private."""
+    lines = [f"{name} {_digest(content)}" for name, content in files.items() if name != _RELEASE_FILE]
+    lines += re.findall(r"^Requires-Dist: .*://.*", description, re.MULTILINE)
+    return hashlib.sha256("\n".join(lines).encode()).hexdigest()
 
 
 def _project() -> dict[str, Any] | None:
@@ -96,7 +110,8 @@ def _metadata(project: dict[str, Any]) -> str:
 
 def _run_configs(*, is_clone: bool) -> list[Path]:
     """Return the shipped configs and examples, without those that the lab has edited or that have credentials."""
-    configs = [FACTS, MIXED_CROWD, ORDINARY, OPEN_PARTICIPANTS, BATCH_SCRIPT, *(RUN_CONFIGS / name for name in USES)]
+    configs = [FACTS, LABS, MIXED_CROWD, ORDINARY, OPEN_PARTICIPANTS, BATCH_SCRIPT]
+    configs += [RUN_CONFIGS / name for name in USES]
     if is_clone:
         command = ["git", "-C", str(RUN_CONFIGS.parent), "diff", "--name-only", "--relative", "HEAD", "--", "."]
         try:
@@ -116,3 +131,7 @@ def _has_credentials(path: Path) -> bool:
 
 def _digest(content: bytes) -> str:
     return base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
+
+
+if __name__ == "__main__":
+    sys.stdout.write(f"{own_wheel().source_digest}\n")

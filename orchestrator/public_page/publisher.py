@@ -16,15 +16,16 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import MachineName, public_name
 from actors.steps.faults.suspensions import suspensions_in
 from actors.transport.security.identity import Owner, authority_id
-from orchestrator.config.public import NO_INSTALL
+from orchestrator.config.public import NO_INSTALL, OWN_CODE
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.install_line import install_command
-from orchestrator.installation.own_wheel import Wheel, own_wheel
+from orchestrator.installation.own_wheel import Wheel
 from orchestrator.output.evaluations import Figure
 from orchestrator.output.shareable import shareable
 from orchestrator.public_page.costs import joining_costs
 from orchestrator.public_page.curves import MAX_FIGURES
 from orchestrator.public_page.folder import PageFolder, file_url, readers_url
+from orchestrator.public_page.offered_wheel import offered_wheel
 from orchestrator.public_page.run_state import RunState, bottleneck_of, problems_of
 from orchestrator.public_page.summary import About, Joining, Stage, Summary
 from orchestrator.public_page.writer import PageWriter
@@ -53,7 +54,7 @@ STATES = {RunPhase.STARTING: "starting", RunPhase.TRAINING: "training", RunPhase
 
 def public_install_command(source: str) -> str:
     """Return the command for `public.install`; empty without one. Raises ConfigError."""
-    if source == NO_INSTALL:
+    if source in (NO_INSTALL, OWN_CODE):
         return ""
     try:
         if source and (urlsplit(source).scheme.removeprefix("git+") != "https" or "@" in urlsplit(source).netloc):
@@ -187,7 +188,7 @@ class PagePublisher:
         public = self._config.public
         if self._terms is None:
             self._url = readers_url(public.page, public.url)
-            self._wheel = None if public.install else own_wheel()
+            self._wheel = offered_wheel(public.install)
             self._terms = _terms(self._config, self._url, self._wheel)
         if self._wheel is not None:
             folder.write(self._wheel.path, self._wheel.content)

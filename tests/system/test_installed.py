@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.installation.import_path import PACKAGES
+from orchestrator.installation.own_wheel import own_wheel
 from tests.docs.pages import blocks
 from tests.system.conftest import ROOT, SMALL
 
@@ -66,6 +67,8 @@ def test_an_installed_wheel_trains_in_a_folder_that_has_a_package_called_actors(
     tessera = install_wheel(tmp_path) / "tessera"
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         assert not [name for name in wheel.namelist() if "bench" in name or "testbed" in name]
+    digest = run(tessera.with_name("python"), "-m", "orchestrator.installation.own_wheel", cwd=tmp_path)
+    assert digest.strip() == own_wheel().source_digest, "an installed release would count as changed"
     folder = tmp_path / "my project"
     (folder / "actors").mkdir(parents=True)
     (folder / "actors" / "__init__.py").write_text("raise RuntimeError('this is a package of the user')\n")

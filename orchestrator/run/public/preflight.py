@@ -19,7 +19,7 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.s3 import SCHEMES, S3Service
 from checkpoint.storage.store import Store
-from orchestrator.config.public import NO_INSTALL, PublicConfig
+from orchestrator.config.public import NO_INSTALL, OWN_CODE, PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.corpus.selection import SHARDS_MANIFEST
 from orchestrator.installation.versions import VERSION
@@ -27,6 +27,7 @@ from orchestrator.output.plain_names import visible
 from orchestrator.output.shareable import shareable
 from orchestrator.public_page.folder import INDEX, UPDATED, ForeignPageError, PageFolder, readers_url
 from orchestrator.public_page.health import read_summary
+from orchestrator.public_page.offered_wheel import WITHHELD, offered_wheel
 from orchestrator.run.participants.invitations import read_invitation
 
 TIMEOUT_S = 5.0
@@ -124,13 +125,15 @@ def page_warnings(config: RunConfig) -> list[str]:
 
 
 def _install_warnings(source: str) -> list[str]:
-    remedy = "Without public.install, the page offers the release that runs here."
+    if source in ("", OWN_CODE):
+        return [] if source or offered_wheel(source) else [WITHHELD]
+    remedy = f"With public.install={OWN_CODE}, the page offers the Tessera that runs here."
     path = urlsplit(source).path
     if source == NO_INSTALL:
         return [f"The page has no way to install Tessera, and `pip install tessera` is another program. {remedy}"]
     if path.endswith(".whl") and f"-{VERSION}-" not in path.rpartition("/")[2]:
         return [f"public.install is no wheel of Tessera {VERSION}, so the run may refuse those who use it. {remedy}"]
-    if source and not path.endswith(".whl") and "@" not in path:
+    if not path.endswith(".whl") and "@" not in path:
         return [f"public.install names no @tag or commit, so it may give a release that the run refuses. {remedy}"]
     return []
 

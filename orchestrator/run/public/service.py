@@ -164,8 +164,6 @@ class DoorService:
             warnings = preflight.door_warnings(doors) + warnings
         for warning in warnings + preflight.site_warnings(self._page, is_written=False, run_id=config.run_id):
             self._say(f"Warning: {warning}")
-        if config.public.page and not config.public.install:
-            self._say("The page offers the Tessera that runs here as a wheel. public.install names another source.")
 
     def _warn(self, problem: str) -> None:
         log.warning("%s", problem)

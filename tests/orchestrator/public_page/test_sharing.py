@@ -100,6 +100,7 @@ def test_a_stop_is_written_at_once_and_the_page_has_the_labs_own_release(run, mo
 
     monkeypatch.setattr(PageWriter, "publish", watched)
     public = replace(run.config.public, page=str(run.page), url="https://lab.example/run", title="Otter")
+    public = replace(public, install="own")
     sink = publisher.PagePublisher(replace(run.config, public=public), run.report, run.owner, lambda: (0, ""), print)
     assert written["starting"].wait(120)
     sink.stopping()

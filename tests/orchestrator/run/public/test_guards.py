@@ -201,7 +201,7 @@ def test_private_founders_behind_a_public_door_are_named():
         ("https://lab.example/tessera.git", "no @tag"),
         ("https://lab.example/tessera_train-0.1.0-py3-none-any.whl", "no wheel of Tessera"),
         ("https://lab.example/tessera.git@v1", ""),
-        ("", ""),
+        ("own", ""),
     ],
 )
 def test_a_page_must_install_a_release_that_the_run_accepts(tmp_path, install, words):
