@@ -136,8 +136,8 @@ class ModelConfig:
     """In training and validation, a token of plain text attends only to its own document, which begins at the last
     end-of-text token. It needs the built-in decoder and `next-token`. For conversations, see `data.packing`."""
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
-    """The token id at which `mask_documents` divides a text. It also ends what the model writes. -1: the tokenizer's
-    end-of-text token."""
+    """The token id at which `mask_documents` divides a text. It also ends what the model writes. -1: the token in
+    which the documents end, which usually is the tokenizer's end-of-text token."""
     subspace: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
     """Not recommended, since the model learns far less: all blocks but the last write only into this many channels, a
     multiple of 8, and `transform` sends just these. 0: all."""

@@ -65,6 +65,7 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
     try:
         bar = progress.Progress(text, *columns, console=console, transient=True, disable=not console.is_terminal)
         data = prepared(config, places=()).data
+        data = replace(data, left_out=[data.validation] if data.validation else [])
         if data.tokenizer == "bytes":  # token ids may come without a tokenizer
             data = replace(data, num_ids=data.num_ids or config.model.vocab_size)
         with _workers(config) as workers, bar:

@@ -91,7 +91,8 @@ class DataConfig:
     num_ids: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
     """`model.vocab_size` for a source of token ids without a tokenizer, set by the launcher."""
     validation: str = ""
-    """A separate source for validations, like `data.source`. No training data are held out then."""
+    """A separate source for validations, like `data.source`. No training data are held out then. The other sources
+    leave out its files, and documents that are equal to one of its own."""
     chat_template: str = ""
     """Replaces the tokenizer's chat template: a file with Jinja, a model that has one, or the name of one of the
     tokenizer's templates. The export has it, too."""
@@ -120,6 +121,14 @@ class DataConfig:
     looks otherwise is refused."""
     earlier_holdout: Annotated[float, Interval(ge=0, le=0.5)] = 0.0
     """Set by a resume that adds `validation`: the fraction that stays held out, so that the samples stay the same."""
+    left_out: list[str] = dataclasses.field(default_factory=list, hash=False)
+    """The sources whose files and documents are not trained on: `validation`, and the files of `telemetry.eval_tasks`.
+    The launcher sets it."""
+
+    @property
+    def sources_left_out(self) -> list[str]:
+        """What `source` leaves out, which is nothing if it is the validation itself."""
+        return [] if self.source == self.validation else self.left_out
 
     def lesson_sources(self) -> list[DataConfig]:
         """Return the settings of each of `ordinary` and then of `replay`, as if it were the only source."""

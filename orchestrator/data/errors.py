@@ -21,3 +21,11 @@ class TooFewTokensError(DataError):
 
 class BadDocumentError(DataError):
     """A PDF or Word file is damaged, encrypted, a scan or above a limit. Among other files, it is left out."""
+
+
+def all_held_out(source: str) -> DataError:
+    """Return the error for a source that has nothing but what the run validates or evaluates on."""
+    return DataError(
+        f"All of '{source}' is also in data.validation or telemetry.eval_tasks, and held-out text is never trained on; "
+        "name other data to validate on, or none."
+    )

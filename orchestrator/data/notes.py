@@ -29,6 +29,8 @@ class Topic(StrEnum):
     """Files and folders that were not, by reason."""
     SKIPPED = "skipped"
     """Rows that give no document, by reason."""
+    HELD_OUT = "held out"
+    """Documents that are left out because the run validates or evaluates on an equal one."""
     LIST = "list"
     """JSON files whose rows are a list inside an object, by the list's name."""
     INVALID = "invalid"

@@ -52,6 +52,10 @@ def _settings(saved: SavedModel, settings: dict[str, Any]) -> dict[str, Any]:
     tokenizer = saved.tokenizer
     if not saved.is_chat:  # programs take a template as a sign of a chat model
         del settings["chat_template"]
+    # llama.cpp and the pipelines of transformers stop at this token, whatever config.json says.
+    end = settings["added_tokens_decoder"].get(str(saved.model.separator_id), {})
+    if end.get("special") and not saved.is_chat:
+        settings["eos_token"] = end["content"]
     if "eos_token" not in settings and saved.end_ids and (name := tokenizer.token_name(saved.end_ids[0])):
         settings["eos_token"] = name
     if "eos_token" in settings:

@@ -23,8 +23,9 @@ def settings(tmp_path, monkeypatch):
     (tmp_path / "tokenizer").mkdir()
     turns = [[{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "no " * n + "."}] for n in range(12)]
     (tmp_path / "chats.jsonl").write_text("".join(json.dumps({"messages": one}) + "\n" for one in turns))
+    (tmp_path / "held.jsonl").write_text(json.dumps({"prompt": "Hi", "completion": "Yes."}))
     (tmp_path / "text.txt").write_text(" ".join(map(str, range(500))))
-    return [*TINY, *TRAIN, f"data.tokenizer={model_folder(tmp_path / 'tokenizer')}", "data.validation=chats.jsonl"]
+    return [*TINY, *TRAIN, f"data.tokenizer={model_folder(tmp_path / 'tokenizer')}", "data.validation=held.jsonl"]
 
 
 def opened(settings, *more):

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
+from contextlib import suppress
+from dataclasses import replace
 from typing import Protocol
 
 from orchestrator.data.addresses import as_file_address
-from orchestrator.data.config import EXAMPLE_FACTS, EXAMPLE_ORDINARY, EXAMPLE_SPEECHES, STANDARD_LIBRARY, DataConfig
+from orchestrator.data.config import (
+    EXAMPLE_FACTS,
+    EXAMPLE_ORDINARY,
+    EXAMPLE_SPEECHES,
+    NAMED_SOURCES,
+    STANDARD_LIBRARY,
+    DataConfig,
+)
 from orchestrator.data.corpus.bin_files import bin_files, megatron_file
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.encodings import check_encoding
@@ -14,6 +23,7 @@ from orchestrator.data.corpus.files import TextFiles, selected_files
 from orchestrator.data.corpus.hub import HubDataset
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import SavedDataset, saved_files
+from orchestrator.data.corpus.selection import file_key
 from orchestrator.data.corpus.speeches import speech_files
 from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.digest import digest_all
@@ -48,22 +58,34 @@ def open_corpus(config: DataConfig, notes: Notes | None = None) -> Corpus:
     if config.source == STANDARD_LIBRARY:
         return StandardLibrary()
     is_validation = config.source == config.validation
-    reading = Reading(
-        config.encoding, config.format, config.split_at_marks, notes or Notes(), is_validation=is_validation
-    )
+    reading = Reading(config.encoding, config.format, config.split_at_marks, notes or Notes())
+    reading = replace(reading, is_validation=is_validation, held_out=frozenset(_held_out_files(config)))
     if config.source == EXAMPLE_FACTS:
         return TextFiles(str(FACTS), config.field, reading)
     if config.source == EXAMPLE_ORDINARY:
         return TextFiles(str(ORDINARY), config.field, reading)
     if config.source == EXAMPLE_SPEECHES:
         return TextFiles(speech_files(), config.field, reading)
-    if config.source.startswith("hf:") and "://" not in config.source:
+    if _is_dataset(config.source):
         return HubDataset.parse(config.source, config.field, notes)
     listing = selected_files(megatron_file(as_file_address(config.source)), reading)
     if (saved := saved_files(listing, config.source, reading)) is not None:
         return SavedDataset(config.source, config.field, reading, saved)
     ids = bin_files(listing, config.source, reading, config.id_type)
     return ids or TextFiles(config.source, config.field, reading, listing)
+
+
+def _held_out_files(config: DataConfig) -> Iterator[Hashable]:
+    for source in config.sources_left_out:
+        if source in NAMED_SOURCES or _is_dataset(source):
+            continue
+        with suppress(DataError, OSError):  # whoever validates or evaluates on it says what is wrong
+            listing = selected_files(megatron_file(as_file_address(source)), Reading(is_validation=True))
+            yield from (file_key(listing.file_system, listing.folder + name) for name in listing.names)
+
+
+def _is_dataset(source: str) -> bool:
+    return source.startswith("hf:") and "://" not in source
 
 
 def content_hash(corpus: Corpus) -> str:

@@ -24,10 +24,10 @@ from orchestrator.data.corpus.file_search import FoundFile, Listing, find_files,
 from orchestrator.data.corpus.formats import TEXT, check_archive, check_name, is_its_document, read_file
 from orchestrator.data.corpus.messenger_files import NoAnswersError
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading
-from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, Selection
+from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, VALIDATED, Selection
 from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.digest import RunningDigest
-from orchestrator.data.errors import BadDocumentError, DataError
+from orchestrator.data.errors import BadDocumentError, DataError, all_held_out
 from orchestrator.data.notes import Topic
 from sharding.pretrained.hub_client import client_fault
 from sharding.pretrained.wrong_files import WrongFileError, read_small
@@ -181,7 +181,11 @@ def selected_files(source: str, reading: Reading) -> Listing:
     """Return the files of a source that `selection` takes. Raises DataError when there are none."""
     check_encoding(reading.encoding)
     with readable(f"data.source '{source}'"):
-        listing = list_files(source, Selection(open_place(source)[0], reading.notes, source, reading.is_validation))
+        selection = Selection(open_place(source)[0], reading, source)
+        listing = list_files(source, selection)
+        is_held_out = len(listing.names) == 1 and selection.is_held_out(listing.folder + listing.names[0])
+    if is_held_out or (not listing.names and any(why == VALIDATED for why, _, _ in reading.notes.of(Topic.LEFT))):
+        raise all_held_out(source)
     if not listing.names:
         if left := reading.notes.of(Topic.LEFT):
             files = ", ".join(f"{examples[0]} ({reason})" for reason, _, examples in left)

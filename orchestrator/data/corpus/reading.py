@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from orchestrator.data.chats.ratings import RatedDown
@@ -34,6 +35,8 @@ class Reading:
     """What the file beside an export of ChatGPT says about its answers."""
     is_validation: bool = False
     """Whether the source is `data.validation`, where a folder of held-out splits is what the user means."""
+    held_out: frozenset[Hashable] = frozenset()
+    """The `file_key` of each file of `data.left_out`."""
 
 
 def row_too_large(place: str, cause: str = "") -> DataError:

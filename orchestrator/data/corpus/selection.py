@@ -1,24 +1,26 @@
 """Decides which files of a folder or pattern are no corpus. A file that `data.source` names itself is always read.
 
-Only names and content decide, and whether the source is `data.validation`, so all machines select the same files.
+Only names, content and `data.validation` decide, so all machines select the same files.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 from typing import Any
 
 from orchestrator.data.corpus.dataset_card import CARD, MAX_BYTES, TrainFiles, train_files
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.side_files import PEEKED_BYTES, address_lists, is_about, side_arrays, side_files
 from orchestrator.data.corpus.splits import HELD_OUT as HELD_OUT
 from orchestrator.data.corpus.splits import HELD_OUT_SPLITS as HELD_OUT_SPLITS
 from orchestrator.data.corpus.splits import ROWS, held_out_files, is_named_held_out
 from orchestrator.data.corpus.splits import TRAIN as TRAIN
 from orchestrator.data.errors import DataError
-from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.notes import Topic
 
 OWN = "Tessera's own"
 OWN_BEGINNING = re.compile(rb"\s*tessera1-[\w-]{40}|Tokenising .*, once on this machine|Training data: [\d,]+ \w+, \d")
@@ -35,6 +37,7 @@ _NOT_DEFAULT = "not in the default train split of the dataset's card"
 _ARRAY = "NumPy array beside the corpus"
 _OF_WRITER = "a writer's bookkeeping"
 SPLIT = "test or validation split"
+VALIDATED = "held out for validation or evaluation"
 _OTHER_SPLIT = "in another split than train, says the dataset's card"
 _FILES = {
     _LITTER: r".*(zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|(eh)?thumbs\.db"
@@ -72,16 +75,21 @@ _CARD_BEGINNING = re.compile(
 class Selection:
     """Each method takes the folder that is searched, with its last slash, and paths relative to it."""
 
-    def __init__(self, file_system: Any, notes: Notes, source: str = "", is_validation: bool = False) -> None:
+    def __init__(self, file_system: Any, reading: Reading, source: str = "") -> None:
         self._file_system = file_system
-        self._notes = notes
+        self._notes = reading.notes
         self._source = source
-        self._is_validation = is_validation
+        self._is_validation = reading.is_validation
+        self._held_out = reading.held_out
         self._has_card = False
 
     def leave(self, path: str, reason: str) -> None:
         """Note that a file or folder is left out."""
         self._notes.add(Topic.LEFT, reason, path)
+
+    def is_held_out(self, path: str) -> bool:
+        """Whether the run validates or evaluates on the file with this whole path."""
+        return bool(self._held_out) and file_key(self._file_system, path) in self._held_out
 
     def of_file(self, root: str, path: str) -> str:
         """Return why a file is left out; nothing if it is taken."""
@@ -157,6 +165,8 @@ class Selection:
         for path in paths:
             if path in side or (held_out and is_about(path)):
                 self.leave(path, _CARD)
+            elif self.is_held_out(root + path):
+                self.leave(path, VALIDATED)
             elif path in held_out:
                 self.leave(path, SPLIT)
             elif default and path not in default:
@@ -205,6 +215,14 @@ class Selection:
             return bytes(self._file_system.cat_file(path, 0, size)) if self._file_system.isfile(path) else b""
         except OSError:
             return b""
+
+
+def file_key(file_system: Any, path: str) -> Hashable:
+    """Return what is equal for all names of one file, also for symbolic and hard links. Raises OSError."""
+    if "file" not in file_system.protocol:
+        return str(file_system.unstrip_protocol(path))
+    status = os.stat(path)
+    return (status.st_dev, status.st_ino) if status.st_ino else os.path.realpath(path)
 
 
 def _listed(names: Collection[str]) -> str:

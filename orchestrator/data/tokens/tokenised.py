@@ -19,11 +19,12 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.corpus import Corpus, identity, open_corpus
 from orchestrator.data.digest import digest
-from orchestrator.data.errors import DataError
+from orchestrator.data.errors import DataError, all_held_out
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
 from orchestrator.data.tokens.building import one_builder
+from orchestrator.data.tokens.held_out import held_out_identities, without_held_out
 from orchestrator.data.tokens.id_writing import WrittenIds, text_of, write_ids
 from orchestrator.data.tokens.marks import split_at_marks
 from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer, with_template
@@ -89,7 +90,7 @@ def tokenise(corpus: Corpus, notes: Notes, config: DataConfig, on_build: Callabl
     """The same for a corpus that was opened with these notes."""
     left = notes + Notes()  # not cached: files that are left out come and go without changing the key
     choice = TokenizerChoice(config)
-    key = digest(_FORMAT, identity(corpus), choice.identity(), str(config.split_at_marks))
+    key = digest(_FORMAT, identity(corpus), choice.identity(), str(config.split_at_marks), *held_out_identities(config))
 
     def build() -> None:
         tokenizer = choice.make(map(text_of, documents_of(corpus, config, Notes())))
@@ -122,10 +123,19 @@ def documents_of(
     tokenizer: Tokenizer | None = None,
     are_written: bool | None = None,
 ) -> Iterable[Document]:
-    """Return the documents that are encoded: those of the corpus, divided at end-of-text marks.
+    """Return the documents that are encoded: those of the corpus, divided at end-of-text marks, and not held out.
 
     `are_written` is that of `with_written_rows`.
     """
+    documents = _divided(corpus, config, notes, tokenizer, are_written)
+    if not config.sources_left_out:
+        return documents
+    return without_held_out(documents, config, notes, lambda held: _divided(held, config, Notes(), tokenizer, None))
+
+
+def _divided(
+    corpus: Corpus, config: DataConfig, notes: Notes, tokenizer: Tokenizer | None, are_written: bool | None
+) -> Iterable[Document]:
     if not config.split_at_marks:
         return corpus
     if not isinstance(tokenizer, SubwordTokenizer):
@@ -219,7 +229,9 @@ def tokenise_like(other: Tokenizer, config: DataConfig, on_build: Callable[[], N
     notes = Notes()
     corpus = open_corpus(config, notes)
     left = notes + Notes()
-    key = digest(_FORMAT, identity(corpus), other.fingerprint, repr(sorted(other.settings.items())))
+    key = digest(
+        _FORMAT, identity(corpus), other.fingerprint, repr(sorted(other.settings.items())), *held_out_identities(config)
+    )
 
     def build() -> None:
         notes.counts.clear()  # of earlier passes
@@ -235,6 +247,8 @@ def _build(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, co
 
 def empty_source(config: DataConfig, notes: Notes) -> DataError:
     """Return the error for a source that has given no document."""
+    if notes.total(Topic.HELD_OUT):
+        return all_held_out(config.source)
     rows = "".join(f" ({number:,} of its rows are left out: {why})" for why, number, _ in notes.of(Topic.SKIPPED)[-1:])
     return DataError(f"data.source '{config.source}' is empty{rows}; name a corpus with text in it.")
 

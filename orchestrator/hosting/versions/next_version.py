@@ -38,6 +38,7 @@ from orchestrator.run.checkpoints.carried_over import with_earlier_holdout
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import CARRIED_OVER_LEVEL, flat, is_decided
 from orchestrator.run.preparation.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective
+from orchestrator.run.preparation.left_out import with_left_out
 from orchestrator.run.preparation.replaced_settings import dropped_from_lesson
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.changed_settings import saved_holdout, saved_settings
@@ -122,7 +123,7 @@ class NextVersion:
         # A successor may have no config at all, and must not teach the club's model the default text.
         is_successor = any(one.host != self.folder.name for one in self.notice.charters)
         has_own = not is_successor or any(key.startswith(("data.source", "data.mix")) for key in self.given)
-        asked = self._settings()
+        asked = with_left_out(self._settings())
         config = with_possible_objective(asked) if has_own else asked
         for note in dropped_from_lesson(asked, config):
             say(note.line)

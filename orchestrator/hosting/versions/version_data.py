@@ -28,6 +28,7 @@ from orchestrator.data.stored.kept_tokens import ValidationSet, keep_ids
 from orchestrator.data.stored.shared_tokens import all_sources
 from orchestrator.data.tokens.tokenised import Tokenised
 from orchestrator.hosting.formats.versions import Version
+from orchestrator.run.preparation.left_out import with_left_out
 
 DATA = TRAINING_DATA
 SETTINGS = "settings.json"
@@ -153,6 +154,7 @@ def with_version_data(config: RunConfig, folder: Path, version: Version, own: Da
         found = replace(config, data=replace(stored, cache=own.cache))
         if _has_run_data(found, config.data.fingerprint):
             return found
+    config = with_left_out(config, config.data.fingerprint)
     if _has_run_data(config, config.data.fingerprint):
         found = keep_data(config, folder, empty_data_folder(folder, version.number))
         name_validation(found, folder, version.number)

@@ -293,6 +293,15 @@ def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
     return Progress(updates, tokens // config.train.seq_len)
 
 
+def earlier_data(config: RunConfig) -> tuple[str, list[str]]:
+    """Return the fingerprint and `data.left_out` of the checkpoint that a run resumes; both empty without one."""
+    if config.checkpoint.resume and config.site.chooses_start:
+        with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+            manifest, _ = _chosen(config, frozenset())
+            return str(manifest.data_position["fingerprint"]), saved_settings(manifest)["data"]["left_out"]
+    return "", []
+
+
 def resumed_open_run(config: RunConfig) -> str:
     """Return the id of the open run that a config resumes, which it keeps for its public line; otherwise empty."""
     if config.layout.reserved_stages and config.checkpoint.resume and config.site.trains:

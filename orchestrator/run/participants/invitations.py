@@ -102,7 +102,7 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
     sizes |= {"teaches": config.train.teaches, "similar_questions": config.train.similar_questions}
     entries = {**sealed, "sizes": sizes, LEVEL: NEWEST_LEVEL}
-    if config.model.mask_documents:
+    if config.model.separator_id >= 0:
         entries["separator_id"] = config.model.separator_id
     write_roster(folder, config.run_id, data, members, signature, config.model, entries)
     return members
@@ -183,7 +183,7 @@ def read_invited_data(config: RunConfig) -> RunData | None:
 
 
 def read_invited_separator(config: RunConfig) -> int | None:
-    """Return the invitation's `model.separator_id`, for a site without the corpus. Raises ConfigError."""
+    """Return the invitation's `model.separator_id`. Raises ConfigError."""
     if not config.site.is_invited:
         return None
     path = config.site.folder / ROSTER

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import EXAMPLE_FACTS
 from orchestrator.data.lessons.lesson import LessonPlan
 from orchestrator.data.notes import Notes, Topic
@@ -26,6 +26,8 @@ MANY_UNKNOWN = 0.01
 """Share of the tokens."""
 MANY_SHARED = 0.05
 """Share of the validation's passages."""
+MOST_SHARED = 0.5
+"""Unrelated texts share passages, too, such as licences. Above this share, the validation is a part of the corpus."""
 
 
 def data_summary(found: DataDescription, seq_len: int) -> str:
@@ -61,10 +63,6 @@ def data_lines(
         )
         lines.append(f"Validation data: {total}{shortened}. Each validation uses {used:,}{more}.")
         lines += [f"  {line}" for line in reading_lines(own.notes, config.data.validation, own.tokens)]
-        if found.shared:
-            lines.append(
-                f"Warning: the training data have {_many(found.shared, 'conversation')} of the validation, too."
-            )
     if asked is not None and asked.auto_seq_len and not config.mesh.hosted:
         lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     if asked is not None and asked.epochs:
@@ -74,20 +72,36 @@ def data_lines(
     return lines
 
 
-def overlap_lines(found: DataDescription, config: RunConfig) -> list[str]:
-    """Return what plain text of `data.validation` the training data have, too. It reads both. Raises DataError."""
-    if found.validation is None or found.validation.conversations is not None or config.train.teaches:
+def overlap_lines(found: DataDescription, config: RunConfig, *, has_begun: bool) -> list[str]:
+    """Return what of `data.validation` is trained on all the same: token ids and parts of documents cannot be left out.
+
+    It reads both. Raises DataError; ConfigError if that is most of the validation, unless the training `has_begun`.
+    """
+    own = found.validation
+    if own is None or config.train.teaches:
         return []
-    *trained, validation = OpenTokens(config.data, config.train).corpora(lambda: None)
-    overlap = find_overlap([corpus for corpus in trained if corpus.index is None], validation)
-    searched = f"the {overlap.compared * 100:.2g} % of the training data that were searched"
-    where = searched if 0 < overlap.compared < 1 else "the training data"
-    shared = [_many(overlap.documents, "document")] if overlap.documents else []
-    if overlap.passages >= MANY_SHARED:
-        shared.append(f"about {overlap.passages * 100:.0f} % of the text")
-    if shared:
-        return [f"Warning: {where} have {' and '.join(shared)} of the validation, too, so its loss will be too low."]
-    return [f"No document of the validation is in {searched}."] if where == searched else []
+    where = "the training data"
+    if own.conversations is not None:
+        shared = [_many(found.shared, "conversation")] if found.shared else []
+        share = found.shared / own.documents
+    else:
+        *trained, validation = OpenTokens(config.data, config.train).corpora(lambda: None)
+        overlap = find_overlap([corpus for corpus in trained if corpus.index is None], validation)
+        shared = [_many(overlap.documents, "document")] if overlap.documents else []
+        share = overlap.passages
+        if share >= MANY_SHARED:
+            shared.append(f"about {share * 100:.0f} % of the text")
+        if 0 < overlap.compared < 1:
+            where = f"the {overlap.compared * 100:.2g} % of the training data that were searched"
+            if not shared:
+                return [f"No document of the validation is in {where}."]
+    fault = f"{where} have {' and '.join(shared)} of the validation, too"
+    if share > MOST_SHARED and not has_begun:
+        raise ConfigError(
+            f"Held-out text must not be trained on, but {fault}: take it out of {config.data.named}, or leave "
+            "data.validation out, so that the run holds out a part itself."
+        )
+    return [f"Warning: {fault}, so its loss will be too low."] if shared else []
 
 
 def _lesson_lines(
@@ -281,6 +295,8 @@ def _taken_and_left(notes: Notes, source: str) -> Iterator[str]:
         yield f"The rows are those of {_examples(lists, notes.total(Topic.LIST))}."
     left = [f"{_examples(names, number)} ({reason})" for reason, number, names in notes.of(Topic.LEFT)]
     left += [f"{_many(number, 'row')} {why} ({places[0]})" for why, number, places in notes.of(Topic.SKIPPED)]
+    if held := notes.total(Topic.HELD_OUT):
+        left.append(f"{_many(held, 'document')} that the validation or evaluation has, too")
     if left:
         yield f"Left out: {'; '.join(left)}."
     yield from row_lines(notes)

@@ -54,12 +54,14 @@ from orchestrator.run.preparation.data_sizes import (
     with_possible_objective,
 )
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
-from orchestrator.run.preparation.export_outlook import export_lines, separator_lines
+from orchestrator.run.preparation.export_outlook import export_lines
+from orchestrator.run.preparation.left_out import with_left_out
 from orchestrator.run.preparation.method_notes import method_notes, settings_that_methods_ignore
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
 from orchestrator.run.preparation.replaced_settings import replaced_settings, unused_with_data
 from orchestrator.run.preparation.round_notes import round_notes
+from orchestrator.run.preparation.separator import with_found_separator, with_separator
 from orchestrator.run.preparation.unused_settings import is_of_run, unused_settings
 from orchestrator.run.slurm.job import slurm_run_id
 from orchestrator.saved.format_1 import has_fingerprint
@@ -184,6 +186,7 @@ def resolve_data(
         check_complete(config.data)
     source = "the sources of data.mix" if config.data.mix else without_credentials(config.data.source)
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
+    config = with_left_out(config, config.data.fingerprint or (invited.fingerprint if invited else ""), on_build)
     config = with_earlier_split(config, on_build)
     if config.checkpoint.resume and invited is None and not config.data.fingerprint:
         earlier = earlier_ids_fingerprint(with_possible_objective(config, on_build), on_build)
@@ -205,7 +208,7 @@ def resolve_data(
     check_has_corpus(config, is_invited=invited is not None)
     if config.data.source == NO_CORPUS and invited is not None:
         config = with_earlier_rows(config, invited.fingerprint)
-        return _with_data(_with_separator(config, read_invited_separator(config)), invited)
+        return _with_data(_with_invited_separator(config, None), invited)
     config = _with_splits(config)
     data = config.data
     if data.tokenizer == "bytes" and not config.model.is_pretrained:  # token ids may come without a tokenizer
@@ -223,14 +226,21 @@ def resolve_data(
     found = tokens.description
     if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
         config = dataclasses.replace(config, data=data)
-    config, token_lines = with_new_tokens(_with_separator(config, found.separator))
     begun = earlier_progress(config, found.fingerprint)
+    is_decided = not config.site.starts_all or bool(config.data.fingerprint and config.data.tokenizer_hash)
+    has_begun = is_decided or bool(begun.samples)
+    if is_decided:
+        config = _with_invited_separator(config, found.separator)
+        separator_lines: list[str] = []
+    else:
+        config, separator_lines = with_found_separator(config, tokens, has_begun=has_begun)
+    config, token_lines = with_new_tokens(config)
     validating = validated_as(config, found.fingerprint) if data.validation else config
-    lines = [*data_lines(found, validating, asked, begun), *pair_lines(config), *token_lines]
+    lines = [*data_lines(found, validating, asked, begun), *pair_lines(config), *token_lines, *separator_lines]
+    if not has_begun or (console is not None and not config.mesh.has_ticket):
+        lines += overlap_lines(found, dataclasses.replace(config, data=data), has_begun=has_begun)
     if console is not None and not config.mesh.has_ticket:  # only the run's owner can change these
-        lines += overlap_lines(found, dataclasses.replace(config, data=data))
         lines += schedule_warnings(config.optimizer, config.train.steps)
-        lines += separator_lines(config, tokens)
         if not config.model.is_pretrained:
             sized = dataclasses.replace(config.model, vocab_size=found.vocab_size)
             lines += export_lines(dataclasses.replace(config, model=sized), tokens.tokenizer)
@@ -274,17 +284,10 @@ def _with_splits(config: RunConfig) -> RunConfig:
     return dataclasses.replace(config, data=dataclasses.replace(config.data, splits=splits))
 
 
-def _with_separator(config: RunConfig, separator: int | None) -> RunConfig:
-    """Return the config with the id at which `model.mask_documents` divides windows, unless it names one already."""
-    model = config.model
-    if not model.mask_documents or model.separator_id >= 0:
-        return config
-    if separator is None:
-        raise ConfigError(
-            "model.mask_documents needs the token between documents, and no end-of-text token is known for these "
-            "data. Set model.separator_id to its id, or model.mask_documents=false."
-        )
-    return dataclasses.replace(config, model=dataclasses.replace(model, separator_id=separator))
+def _with_invited_separator(config: RunConfig, otherwise: int | None) -> RunConfig:
+    """Return the config with the separator of its invitation, if that names one. Raises ConfigError."""
+    invited = read_invited_separator(config)
+    return with_separator(config, otherwise if invited is None else invited, is_needed=invited is not None)
 
 
 def _without_corpus(config: RunConfig) -> RunData:

@@ -116,12 +116,11 @@ def test_a_text_begins_and_is_scored_everywhere_as_in_training(kind):
 
 
 @pytest.mark.parametrize("has_masks", [True, False])
-def test_bare_ids_warn_without_their_separator_and_export_it_as_the_end(has_masks):
-    np.random.default_rng(0).integers(0, 999, 300_000).astype(np.uint16).tofile("ids.bin")
+def test_bare_ids_export_their_separator_as_the_end(has_masks):
+    np.random.default_rng(0).integers(0, 1000, 300_000).astype(np.uint16).tofile("ids.bin")
     ids = "data.source=ids.bin", "model.vocab_size=1000", "model.separator_id=999"
     run = train(*SMALL, *ids, f"model.mask_documents={has_masks}")
-    said = said_at_the_start(run.config)
-    assert ("id 999, never occurs" in said) == has_masks and "read and write only numbers" in said
+    assert "read and write only numbers" in said_at_the_start(run.config)
     assert exported()["eos_token_id"] == transformers.AutoTokenizer.from_pretrained("out").eos_token_id == 999
     assert own_vocabulary(run.config).end_ids == (999,)
 
@@ -175,7 +174,7 @@ def test_yarn_is_refused_for_a_base_that_has_only_one_frequency():
 def test_resumes_lengthen_the_rows_without_reading_anything_again(data):
     np.arange(1, 4000, dtype=np.uint16).tofile("a.bin")
     np.arange(4000, 8000, dtype=np.uint16).tofile("b.bin")
-    common = [*MASKED, data, "model.vocab_size=8000", "model.separator_id=0", "checkpoint.url=kept"]
+    common = [*SMALL, *MASKS[1:], data, "model.vocab_size=8000", "model.separator_id=0", "checkpoint.url=kept"]
     common += ["checkpoint.resume=kept", "train.num_microbatches=2", "train.microbatch_size=10"]
     read = []
     held_out = set()

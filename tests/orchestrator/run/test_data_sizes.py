@@ -85,7 +85,7 @@ def test_a_validation_file_takes_the_place_of_held_out_rows(more):
         "Rome",
         "z" * 10,
     ]
-    assert source.description.train_windows == 20 and "1 conversation of the validation, too" in said
+    assert source.description.train_windows == 19 and "1 document that the validation" in said
     write("held.jsonl", ["Paris"])
     assert started("data.validation=held.jsonl", *more)[1].fingerprint != source.fingerprint
     with pytest.raises(ValueError, match=r"data\.validation"):

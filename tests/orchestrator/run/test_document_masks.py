@@ -71,7 +71,7 @@ def test_token_shards_bring_their_separator():
 def test_ids_without_a_tokenizer_need_the_separator_named():
     (np.arange(2000, dtype="<u2") % 300).tofile("ids.bin")
     settings = [*MASKED, "data.source=ids.bin", "model.vocab_size=300"]
-    with pytest.raises(ConfigError, match=r"Set model\.separator_id"):
+    with pytest.raises(ConfigError, match=r"name its id in model\.separator_id"):
         resolve_data(load(None, settings))
     with pytest.raises(ConfigError, match="the ids are 0 to 299"):
         resolve_data(load(None, [*settings, "model.separator_id=300"]))

@@ -313,8 +313,8 @@ def prose(seed, words):
 @pytest.mark.parametrize(
     ("validation", "says"),
     [
-        ([prose(3, 9), *(prose(seed, 30) for seed in range(100, 150))], "have 1 document of the validation, too"),
-        ([prose(0, 900)[1000:3000]], "have about 100 % of the text of the validation, too"),
+        ([prose(3, 9), *(prose(seed, 30) for seed in range(100, 150))], "Left out: 1 document that"),
+        ([prose(0, 900)[1000:3000], prose(7, 900)], "% of the text of the validation, too"),
         ([prose(seed, 30) for seed in range(100, 150)], ""),
     ],
     ids=["a document", "an excerpt", "nothing"],
@@ -325,7 +325,7 @@ def test_validation_text_that_is_trained_on_is_reported(tmp_path, capfd, monkeyp
     held = write(tmp_path / "b.jsonl.zst", zst(validation))
     assert main(["data", f"data.source={trained}", f"data.validation={held}", "train.seq_len=64"]) == 0
     printed = capfd.readouterr().out
-    assert says in printed and ("of the validation, too" in printed) == bool(says)
+    assert says in printed and ("of the validation, too" in printed) == ("%" in says)
 
 
 def test_a_search_of_only_a_part_says_so(tmp_path, capfd, monkeypatch):

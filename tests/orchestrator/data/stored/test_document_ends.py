@@ -11,14 +11,20 @@ import pytest
 import tokenizers
 from rich.console import Console
 
-from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.config.run_config import ConfigError
+from orchestrator.export.export import export_model
+from orchestrator.export.saved_model import open_saved_model
+from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.resolve import resolve_data
-from tests.orchestrator.data.stored.corpora import configured, opened, write
+from tests.orchestrator.data.stored.corpora import configured, write
 from tests.orchestrator.data.stored.test_given_ids import put
 from tests.orchestrator.data.stored.test_token_files import megatron
+from tests.orchestrator.export.runs import SMALL, train
 from tests.orchestrator.run.checkpoints import test_changed_settings as runs
 
 INSTRUCT = "data.tokenizer=instruct"
+MASKS = "model.mask_documents=true"
+LAYOUTS = ["Megatron", "nanoGPT", "shards"]
 TEXTS = [np.random.default_rng(seed).integers(3, 300, 20 + seed) for seed in range(60)]
 
 
@@ -38,39 +44,89 @@ def ended(end: int) -> list[np.ndarray]:
     return [np.append(text, end) for text in TEXTS]
 
 
-def warnings(*settings: str) -> str:
-    resolve_data(configured(INSTRUCT, *settings), Console(file=(said := io.StringIO())))
-    return "".join(line for line in said.getvalue().splitlines() if "ends a" in line)
-
-
-@pytest.mark.parametrize("has_masks", [False, True])
-@pytest.mark.parametrize("layout", ["Megatron", "nanoGPT", "shards"])
-def test_another_end_is_named_with_both_ids_and_the_advised_setting_makes_it_the_models(layout, has_masks) -> None:
-    bare = {"train.bin": np.concatenate(ended(0)).astype("<u2").tobytes()}
-    source = put("data", bare if layout == "nanoGPT" else megatron(ended(0)))
+def stored(layout: str, documents: list[np.ndarray]) -> str:
+    bare = {"train.bin": np.concatenate(documents).astype("<u2").tobytes()}
+    source = put("data", bare if layout == "nanoGPT" else megatron(documents))
     if layout == "shards":
         write("shards", INSTRUCT, source=source)
         source = "shards"
-    settings = [f"data.source={source}", f"model.mask_documents={has_masks}"]
-    warning = warnings(*settings)
-    assert "id 0 (<|endoftext|>)" in warning and "id 2 ends a text" in warning
-    advice = warning.partition("Set ")[2].split()[0].rstrip(".")
-    assert advice == "model.separator_id=0" and not warnings(*settings, advice)
-    model = resolve_data(configured(INSTRUCT, *settings, advice)).model
-    assert ChatTokenizer(opened(INSTRUCT, *settings).tokenizer).of_model(model, is_chat=False).stop_ids[0] == 0
+    return f"data.source={source}"
+
+
+def started(*settings: str):
+    """Return the separator of the run, and its warnings."""
+    config = resolve_data(configured(INSTRUCT, *settings), Console(file=(said := io.StringIO())))
+    return config.model.separator_id, "".join(line for line in said.getvalue().splitlines() if "Warning" in line)
+
+
+def rarely(usual: list[int], every: int = 200) -> list[np.ndarray]:
+    """Return documents of which only one in so many, and the last, ends in the tokenizer's end of a text."""
+    texts = np.random.default_rng(0).integers(3, 300, (1000, 30))
+    return [np.array([*text, *(usual if number % every else [2])]) for number, text in enumerate(texts, 1)]
+
+
+@pytest.mark.parametrize("has_masks", [False, True])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_another_end_of_the_documents_becomes_that_of_the_model(layout, has_masks) -> None:
+    assert started(stored(layout, ended(0)), f"model.mask_documents={has_masks}") == (0, "")
+
+
+@pytest.mark.parametrize("every", [10, 200])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_few_documents_with_the_tokenizers_end_do_not_decide(layout, every) -> None:
+    assert started(stored(layout, rarely([0], every)), MASKS) == (0, "")
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_masks_refuse_documents_of_which_one_in_200_has_an_end(layout) -> None:
+    source = stored(layout, rarely([]))
+    with pytest.raises(ConfigError, match=r"id 2 .* so masks .*: tokenise with it after each document"):
+        started(source, MASKS)
+    assert "so masks" in started(source, MASKS, "model.separator_id=2")[1]
+
+
+def test_the_marks_of_turns_do_not_take_the_place_of_the_end_of_a_text() -> None:
+    Path("instruct/tokenizer_config.json").write_text(json.dumps({"eos_token": "<|endoftext|>"}))
+    chats = [np.append([[1, token, 2] for token in text], 0) for text in TEXTS]
+    assert started(stored("nanoGPT", chats), MASKS) == (0, "")
+
+
+def test_masks_refuse_a_named_separator_that_never_occurs() -> None:
+    with pytest.raises(ConfigError, match="only at id 1"):
+        started(stored("nanoGPT", ended(0)), MASKS, "model.separator_id=1")
 
 
 @pytest.mark.parametrize("is_mix", [False, True])
-def test_a_later_file_with_another_end_is_named(is_mix) -> None:
+def test_files_with_different_ends_are_refused_until_one_is_chosen(is_mix) -> None:
     put("data", megatron(ended(2), name="a") | megatron(ended(0), name="b"))
     data = "data.mix=[{source: data/a.bin}, {source: data/b.bin}]" if is_mix else "data.source=data"
-    warning = warnings(data, "model.mask_documents=true")
-    assert "id 0 (<|endoftext|>) in b.bin" in warning and "id 2 (<|im_end|>) in a.bin" in warning
+    with pytest.raises(ConfigError) as refused:
+        started(data, MASKS)
+    assert "id 0 (<|endoftext|>) in b.bin, id 2 (<|im_end|>) in a.bin" in str(refused.value)
+    assert started(data, "model.separator_id=0")[0] == 0
 
 
 @pytest.mark.parametrize("documents", [ended(2), TEXTS], ids=["its own", "added"])
 def test_the_tokenizers_own_end_needs_no_warning(documents) -> None:
-    assert not warnings(f"data.source={put('data', megatron(documents))}", "model.mask_documents=true")
+    assert started(stored("Megatron", documents), MASKS) == (2, "")
+
+
+@pytest.mark.parametrize("has_corpus", [False, True])
+def test_invited_sites_get_the_end_of_the_documents(has_corpus) -> None:
+    settings = [INSTRUCT, "run_id=ends", "layout.stages=2", "layout.replicas=1", "layout.max_model_share=1"]
+    source = stored("Megatron", ended(0))
+    owner = resolve_data(configured(*settings, source))
+    write_invitation(owner, Path("invitation"), ["127.0.0.1:47001", "127.0.0.1:47002"])
+    site = configured(*settings, "mesh.invitation_dir=invitation", source if has_corpus else "data.source=none")
+    assert resolve_data(site).model == owner.model and owner.model.separator_id == 0
+
+
+@pytest.mark.slow
+def test_the_export_ends_a_text_as_the_documents_do() -> None:
+    train(*SMALL, INSTRUCT, stored("nanoGPT", ended(0)))
+    export_model(open_saved_model("kept"), Path("out"))
+    assert json.loads(Path("out/generation_config.json").read_text())["eos_token_id"][0] == 0
+    assert json.loads(Path("out/tokenizer_config.json").read_text())["eos_token"] == "<|endoftext|>"
 
 
 def test_other_ids_of_the_same_tokenizer_are_another_corpus() -> None:

@@ -329,7 +329,7 @@ def test_checkpoints_that_a_run_does_not_continue_stay_and_are_named(corpus, set
         ([], "codec.name=dense", "compressed otherwise"),
         ([], "codec.forward=int4", "compressed otherwise"),
         ([], "model.separator_id=10", "ends a text at this token"),
-        (["model.mask_documents=true", "model.separator_id=9"], "model.separator_id=10", "masks divide documents"),
+        (["model.mask_documents=true", "model.separator_id=48"], "model.separator_id=10", "masks divide documents"),
     ],
 )
 def test_another_averaging_codec_or_separator_is_told(corpus, before, setting, meaning) -> None:

@@ -1,0 +1,80 @@
+"""Decides `data.left_out`: what a run validates or evaluates on, unless it has begun to train on that."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from checkpoint.storage.urls import local_path
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.config import NO_CORPUS, DataConfig
+from orchestrator.data.fingerprint import has_same_corpora, has_same_tokens
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.run.checkpoints.resume import earlier_data
+from orchestrator.run.preparation.data_sizes import with_data_sizes
+from orchestrator.telemetry.config import is_task_name
+
+
+def with_left_out(config: RunConfig, fingerprint: str = "", on_build: Callable[[], None] = lambda: None) -> RunConfig:
+    """Return the config with `data.left_out`.
+
+    A run that has begun keeps its tokens, since its position counts them. `fingerprint` is that of such a run's data;
+    by default, that of the checkpoint which the config resumes.
+    """
+    data = config.data
+    if not config.site.trains or data.source == NO_CORPUS:
+        return config
+    saved, earlier = earlier_data(config)
+    fingerprint = fingerprint or saved
+    wanted = [*data.left_out, *filter(None, [data.validation]), *_evaluated(config)]
+
+    def leaving(names: list[str]) -> RunConfig:
+        return replace(config, data=replace(data, left_out=list(dict.fromkeys(names))))
+
+    if fingerprint and (wanted or earlier) and not _has_tokens(leaving(wanted), fingerprint, on_build):
+        earlier = [path for name in earlier for path in _located(name, data)]
+        for names in ([*wanted, *earlier], earlier, []) if earlier else ([],):
+            if _has_tokens(leaving(names), fingerprint, on_build):
+                return leaving(names)
+    return leaving(wanted)
+
+
+def _located(name: str, data: DataConfig) -> list[str]:
+    """A checkpoint has only the last part of a path. Return what has that name in or beside the sources."""
+    if not name.startswith(".../"):
+        return [name]
+    sources = (local_path(one.source) for one in (*(one for one, _ in data.sources()), *data.lesson_sources()))
+    folders = (next(one for one in Path(source, "_").parents if one.is_dir()) for source in sources if source)
+    return [str(path) for folder in folders for path in folder.rglob(name.removeprefix(".../"))]
+
+
+def _has_tokens(config: RunConfig, fingerprint: str, on_build: Callable[[], None]) -> bool:
+    with contextlib.suppress(ValueError):  # opening the data says what is wrong with them
+        sized = with_data_sizes(config, on_build)
+        found = OpenTokens(replace(sized.data, fingerprint=fingerprint), sized.train).open(on_build).description
+        is_same = has_same_corpora if found.has_given_ids else has_same_tokens  # see `has_other_ids`
+        return is_same(found.fingerprint, fingerprint)
+    return False
+
+
+def _evaluated(config: RunConfig) -> Iterator[str]:
+    """Yield the data files of `telemetry.eval_tasks`, and those on which its YAML files of lm-eval's tasks score."""
+    for entry in config.telemetry.eval_tasks:
+        if entry.endswith((".yaml", ".yml")):
+            with contextlib.suppress(OSError, yaml.YAMLError, LookupError, TypeError):  # it names no files
+                yield from _scored_files(yaml.load(Path(entry).read_bytes(), yaml.BaseLoader))
+        elif not is_task_name(entry):
+            yield entry
+
+
+def _scored_files(task: dict[str, Any]) -> list[str]:
+    files = task["dataset_kwargs"]["data_files"]
+    if isinstance(files, dict):
+        files = files[task.get("test_split") or task["validation_split"]]
+    names = [files] if isinstance(files, str) else files
+    return [name if "://" in name else str(Path(name).expanduser().absolute()) for name in names]
