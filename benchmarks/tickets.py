@@ -23,6 +23,8 @@ from orchestrator.installation.import_path import ROOT
 
 RUN_ID = "with-a-ticket"
 SETTINGS = [
+    "codec.name=quantized",
+    "consensus.check_share=0",
     "model.hidden_size=256",
     "model.num_layers=12",
     "model.num_heads=4",

@@ -313,11 +313,11 @@ class CodecOverride:
 class CodecConfig:
     """How activations and their gradients travel between stages."""
 
-    name: str = "quantized"
-    """`quantized`: as integers of 8 or 4 bits. `transform`: far fewer bytes; above 6x, the boundaries become a part of
-    a new model without model.subspace. `dense`: all values. For a new model with mesh.profile=wan and a hidden size of
-    256 or more, the default is `transform`, unless this section has another setting than `ratio`. `tessera host
-    --sites` takes it only on request. Other names are custom codecs."""
+    name: str = "dense"
+    """`dense`: all values, exactly. `quantized`: as integers of 8 or 4 bits, the default with mesh.profile=wan.
+    `transform`: far fewer bytes; above 6x, the boundaries become a part of a new model without model.subspace. Other
+    names are custom codecs. Without a name, `ratio`, `bits`, `forward`, `backward`, `block_size` or `dtype` selects
+    the codec that uses it."""
     forward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of activations. int4 needs about half the bytes, but the model learns less from each token."""
     backward: Literal["int8", "int4"] = "int8"
@@ -372,6 +372,8 @@ class CodecConfig:
 
 DENSE = CodecConfig(name="dense")
 """Tensors between stages keep all their bits."""
+INT8 = CodecConfig(name="quantized")
+"""Tensors between stages are rounded to 8 bits."""
 
 
 @dataclass(frozen=True)

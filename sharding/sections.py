@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Generic, TypeVar
 
-from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
+from sharding.config import INT8, AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.parts import UsedPart, is_custom
 from sharding.train_config import TrainConfig
@@ -28,7 +28,8 @@ class Sections:
     layout: LayoutConfig = field(default_factory=LayoutConfig)
     local: LocalConfig = field(default_factory=LocalConfig)
     """The devices of one participant, with its overrides applied."""
-    codec: CodecConfig = field(default_factory=CodecConfig)
+    codec: CodecConfig = INT8
+    """A run always passes its own. The simulations' runs have slow links."""
     averaging: AveragingConfig = field(default_factory=AveragingConfig)
 
     @property

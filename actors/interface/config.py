@@ -38,8 +38,8 @@ class MeshConfig:
     """How participants reach each other, and which of them run at this site."""
 
     profile: Literal["local", "lan", "wan"] = "local"
-    """Network between participants; it sets their timeouts, and may choose codec.name. Over the internet: wan. On a
-    Ray cluster of several nodes, `local` counts as `lan`."""
+    """Network between participants; it sets their timeouts. Over the internet: wan, which also rounds activations to
+    8 bits by default. On a Ray cluster of several nodes, `local` counts as `lan`."""
     listen: str = AUTO
     """Host that participants bind, or host:port for a single one. `auto`: the address of their Ray node. By default a
     simulation has 127.0.0.1, and after `tessera ticket` also the machine's address. With an invitation, a ticket or

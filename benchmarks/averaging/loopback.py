@@ -31,6 +31,7 @@ ROUNDS = 9
 WARM_UP = 2
 """Rounds before them, in which memory is touched for the first time."""
 SETTINGS = (
+    "consensus.check_share=0",
     "run_id=bench",
     "model.vocab_size=256",
     "model.hidden_size=32",

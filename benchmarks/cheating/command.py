@@ -30,7 +30,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     from benchmarks.cheating.split_engine import Ranks
     from sharding.engine.process_group import import_deepspeed
 
-    shipped = load(str(HOME_CONFIG), [])
+    shipped = load(str(HOME_CONFIG), ["codec.ratio=16", "codec.rotate=false"])
     share = given.share or shipped.consensus.check_share
     import_deepspeed("cpu")
     gc.freeze()  # DeepSpeed collects garbage for each engine

@@ -63,8 +63,8 @@ class ConfiguredCodec:
 
 CONFIGURED: dict[str, CodecConfig] = {
     DENSE_NAME: DENSE,
-    "int8": CodecConfig(),
-    "int4": CodecConfig(forward="int4", backward="int4"),
+    "int8": CodecConfig("quantized"),
+    "int4": CodecConfig("quantized", forward="int4", backward="int4"),
     "transform-4x": CodecConfig(name="transform", ratio=4),
     "transform-16x": CodecConfig(name="transform", ratio=16),
     "transform-64x": CodecConfig(name="transform", ratio=64),

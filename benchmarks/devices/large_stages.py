@@ -30,6 +30,8 @@ from orchestrator.run.participants.specs import initial_specs
 from sharding.plan.partition import trained_parameters
 
 COMMON = [
+    "codec.name=quantized",
+    "consensus.check_share=0",
     "model.preset=125m",
     "model.vocab_size=256",
     "layout.max_model_share=1",

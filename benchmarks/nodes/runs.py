@@ -27,6 +27,7 @@ WARNING_S = 30.0
 TESSERA_STEPS = 400
 """More than a part has time for."""
 TESSERA_TRAINING = [
+    "consensus.check_share=0",
     f"model.hidden_size={workload.HIDDEN_SIZE}",
     f"model.num_layers={workload.LAYERS}",
     f"model.num_heads={workload.HEADS}",

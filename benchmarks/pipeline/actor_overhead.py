@@ -46,7 +46,17 @@ def main() -> None:
     use_token()
     from orchestrator.config.loading import load
 
-    config = load(None, ["layout.stages=2", "layout.replicas=1", "layout.max_model_share=1", "run_id=bench"])
+    config = load(
+        None,
+        [
+            "layout.stages=2",
+            "layout.replicas=1",
+            "layout.max_model_share=1",
+            "run_id=bench",
+            "codec.name=quantized",
+            "consensus.check_share=0",
+        ],
+    )
     config = dataclasses.replace(config, model=dataclasses.replace(config.model, vocab_size=256))
     cluster = LocalCluster(dashboard=False, object_store_mb=256)
     try:

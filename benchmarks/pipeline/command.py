@@ -33,6 +33,7 @@ PIPELINE = [
     "model.intermediate_size=704",
     "layout.stages=2",
     "layout.replicas=1",
+    "consensus.check_share=0",
     "codec.name=dense",  # as the peers, so that the losses can be compared
     "local.threads=1",
     "layout.max_model_share=0.7",

@@ -11,7 +11,7 @@ from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 
 SETTINGS = ["model.preset=8b", "train.num_microbatches=1024", "train.microbatch_size=1", "train.seq_len=2048"]
-SETTINGS += ["local.activation_checkpointing=true", "local.dtype=bf16"]
+SETTINGS += ["local.activation_checkpointing=true", "local.dtype=bf16", "codec.name=quantized"]
 
 
 def search_seconds(participants: int) -> float:

@@ -16,6 +16,8 @@ from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.run_plan import configured_run
 
 COMMON = [
+    "codec.name=quantized",
+    "consensus.check_share=0",
     "model.hidden_size=64",
     "model.num_layers=8",
     "model.num_heads=4",

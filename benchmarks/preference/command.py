@@ -54,9 +54,9 @@ def beside_trl(folder: Path, common: Sequence[str], changed: Sequence[str]) -> d
 
 
 def accuracy(folder: Path, common: Sequence[str], changed: Sequence[str]) -> dict[str, float]:
-    """Tune in three stages with the codec of club.yaml, and without a codec. 100 pairs are held out."""
+    """Tune in three stages with 8 bits, and without a codec. 100 pairs are held out."""
     figures = {}
-    for suffix, codec in (("", []), ("_dense", ["codec.name=dense"])):
+    for suffix, codec in (("", ["codec.name=quantized"]), ("_dense", ["codec.name=dense"])):
         settings = ["--config", CLUB, *common, *TUNED, *changed, *codec]
         before, *_, after = simulated(settings, folder, f"tuned{suffix}")["validation"]
         figures[f"held_out_accuracy_before{suffix}"] = before["accuracy"]

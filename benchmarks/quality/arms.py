@@ -54,7 +54,7 @@ class Arm:
         The controls get the `optimizer.beta2` of homes too, because it also lowers their loss.
         """
         home = load(str(HOME_CONFIG))
-        codec = [f"codec.name={home.codec.name}", f"codec.ratio={home.codec.ratio}"]
+        codec = ["codec.name=transform", "codec.ratio=16.0"]
         given = [f"layout.replicas={home.layout.replicas}", f"optimizer.beta2={home.optimizer.beta2}"]
         given += [*codec, *home_averaging(), *self.changes]
         return list({one.partition("=")[0]: one for one in given}.values())

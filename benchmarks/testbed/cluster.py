@@ -20,6 +20,7 @@ from actors.interface.fault_schedule import StepPhase
 from orchestrator.run.local.local_cluster import LocalCluster, use_token
 
 SMALL_MODEL = [
+    "consensus.check_share=0",
     "model.hidden_size=32",
     "model.num_layers=6",
     "model.num_heads=4",

@@ -53,9 +53,9 @@ class ComparedRuns:
 
 
 FIGURES: dict[str, Callable[[ComparedRuns], float]] = {
-    "wan_efficiency_boundary": lambda runs: runs.ratio("unlimited", "default codec"),
-    "bytes_per_token_boundary": lambda runs: runs["default codec"].bytes_per_token,
-    "overlap": lambda runs: runs["default codec"].overlap,
+    "wan_efficiency_boundary": lambda runs: runs.ratio("unlimited", "transform"),
+    "bytes_per_token_boundary": lambda runs: runs["transform"].bytes_per_token,
+    "overlap": lambda runs: runs["transform"].overlap,
     "zero_bubble_gain": lambda runs: runs.ratio("unlimited, 1f1b", "unlimited") - 1,
     "heterogeneous_efficiency": ComparedRuns.unlike_machines,
     "dense_wan_efficiency_boundary": lambda runs: runs.ratio("unlimited", "dense"),

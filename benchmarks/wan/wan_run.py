@@ -20,6 +20,8 @@ STAGES: Final = 4
 LINK_MBPS: Final = 1
 TOKENS_PER_S: Final = 1200
 COMMON = [
+    "codec.name=transform",
+    "consensus.check_share=0",
     "model.hidden_size=256",
     "model.num_layers=8",
     "model.num_heads=4",
@@ -53,7 +55,7 @@ DENSE = ["codec.name=dense"]
 RUNS: dict[str, list[str]] = {
     "unlimited": [*DENSE, "train.steps=4"],
     "unlimited, 1f1b": [*DENSE, "train.steps=4", "train.schedule=1f1b"],
-    "default codec": [*SHAPED, "train.steps=4"],
+    "transform": [*SHAPED, "train.steps=4"],
     "dense": [*SHAPED, *DENSE, "codec.dtype=bf16", "train.steps=3"],
 }
 """Name -> settings."""

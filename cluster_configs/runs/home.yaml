@@ -15,8 +15,6 @@ averaging:  # replicas take local steps, and average rarely; `tessera plan` find
   interval: 32
   bits: 4
   outer_lr: 0.8
-consensus:
-  check_share: 0.02  # members check the work of others; with three replicas of a stage, one that cheats is removed
 mesh:
   profile: wan
 train:

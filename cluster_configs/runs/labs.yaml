@@ -18,10 +18,8 @@ data:
 local:
   dtype: auto
   activation_checkpointing: auto  # only what a card has no room for is recomputed
-codec:
-  name: quantized  # 8 bits a value between the stages. `dense` rounds nothing. Neither becomes a part of the model
 mesh:
-  profile: wan
+  profile: wan  # 8 bits a value between the stages; codec.name=dense rounds nothing
   idle_limit_s: 600  # a job that waits longer for other labs requeues for the next full hour
 train:
   steps: 40000

@@ -14,12 +14,14 @@ local:
   overrides:
     - {who: stage-0/1, data_parallel: 2, zero_stage: 3}
     - {who: stage-3/1, device: cpu, threads: 16}
+codec:
+  name: transform
+  ratio: 4  # 4 bits a value each way. Up to 6, all channels travel, and the export is a plain Llama
+  rotate: true
 averaging:  # exact averages in every step would take most of the time; `tessera plan` finds the interval for your links
   interval: 32
   bits: 4
   outer_lr: 0.8
-consensus:
-  check_share: 0.02  # members check the work of others; with three replicas of a stage, one that cheats is removed
 mesh:
   profile: wan
 train:

@@ -1,7 +1,7 @@
 # Friends train a new model over weeks: tessera host --config new_model_club.yaml --expect 4 data.source=my-texts/
 #
 # The model has two stages, and each stage two people, so anybody can be off, the host too. Replicas take local steps
-# and average rarely, and `mesh.profile: wan` compresses what passes between the stages.
+# and average rarely, and `mesh.profile: wan` rounds what passes between the stages to 8 bits.
 run_id: club
 model:
   preset: 10m

@@ -16,6 +16,8 @@ local:
   dtype: auto
   compile: auto
   activation_checkpointing: true
+codec:
+  dtype: bf16  # the type that these GPUs compute with, so half the bytes lose nothing
 train:
   steps: 100000
   num_microbatches: 64

@@ -49,8 +49,6 @@ averaging:  # a longer interval gives more tokens a second, and learns less from
   bits: 4
   outer_lr: 1.0
   outer_momentum: 0.5
-consensus:
-  check_share: 0.02
 mesh:
   profile: wan
 train:

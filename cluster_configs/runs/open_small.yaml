@@ -24,8 +24,6 @@ averaging:
   outer_lr: 1.0
   outer_momentum: 0.5
   growth: 0
-consensus:
-  check_share: 0.02
 train:
   steps: 48
   num_microbatches: 12

@@ -4,6 +4,8 @@ model:
 layout:
   stages: 4
   replicas: 2
+codec:
+  name: quantized  # 8 bits a value, as over the internet. Emulated links change no result by themselves
 emulate:
   up_mbps: 80
   down_mbps: 80

@@ -15,8 +15,6 @@ layout:
   stages: 2
   replicas: 2
   max_model_share: 0.6
-codec:
-  name: dense  # activations travel unchanged, so the losses are those of one process
 local:
   device: cpu  # a GPU would take longer to start than this model takes to train
 emulate:

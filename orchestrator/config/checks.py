@@ -33,7 +33,7 @@ from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.scenarios import churn
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
-from sharding.config import AVERAGING_BITS
+from sharding.config import AVERAGING_BITS, DENSE
 from sharding.plan.partition import is_within, partition, share
 from sharding.plan.presets import check_model
 from sharding.plan.steering import History
@@ -275,10 +275,11 @@ def _check_message_size(config: RunConfig) -> None:
     sizes = [boundary_bytes_per_token(codec, model, direction) for codec in boundaries for direction in Direction]
     activation = train.microbatch_size * train.seq_len * max(sizes, default=0)
     if activation > MAX_PAYLOAD:
+        rounding = ", or codec.name=quantized" if config.codec == DENSE and activation <= 3 * MAX_PAYLOAD else ""
         raise ConfigError(
             f"The activation of a microbatch has {activation / 2**20:,.0f} MiB, more than the {MAX_PAYLOAD >> 20} MiB "
             f"that a message can have: train.microbatch_size={train.microbatch_size} x train.seq_len={train.seq_len} x "
-            f"model.hidden_size={model.hidden_size}. Use smaller microbatches, and more of them."
+            f"model.hidden_size={model.hidden_size}. Use smaller microbatches, and more of them{rounding}."
         )
 
 

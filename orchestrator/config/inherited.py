@@ -52,7 +52,10 @@ def as_written(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def unnamed_differences(stored: Mapping[str, Any], config: RunConfig, named: Collection[str]) -> dict[str, Any]:
     """Return the stored value of each setting that the config has otherwise, although the user has not named it."""
-    return {key: value for key, value in _differences(stored, config).items() if key not in named}
+    found = _differences(stored, config)
+    if "codec.name" in stored and any(key.startswith("codec.") for key in found.keys() - named):
+        found["codec.name"] = stored["codec.name"]  # without a name, a stored `codec.ratio` would select its codec
+    return {key: value for key, value in found.items() if key not in named}
 
 
 def inherited(stored: Mapping[str, Any], config: RunConfig, named: Collection[str]) -> dict[str, Any]:

@@ -16,6 +16,7 @@ import yaml
 from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.adapter import replaced_by_adapter, with_adapter
 from orchestrator.config.checks import check
+from orchestrator.config.default_codec import with_default_codec
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import (
     Given,
@@ -35,17 +36,17 @@ from orchestrator.config.rotary import with_stretched_positions
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import RESULTS, settings
 from orchestrator.config.sources import displaced, from_arguments, merged, with_whole_values
+from orchestrator.config.started_model import ROSTER
 from orchestrator.config.validation import typed, validated
 from orchestrator.config.written_values import written_paths
 from orchestrator.ledger.genesis import settings_hash
+from orchestrator.migrations.former_invitations import former_defaults, is_former_roster
 from orchestrator.migrations.stored_settings import as_hashed, completed
 from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.config import wandb_defaults
-from sharding.config import CodecConfig, ModelConfig
+from sharding.config import ModelConfig
 from sharding.plan.presets import PRESETS
 
-TRANSFORM_WIDTH = 256
-"""The smallest hidden size at which `transform` is a default; see docs/internals/codecs.md."""
 MAX_PASSES = 6
 """The most times that a config is composed until its references agree with the values that are derived from them."""
 
@@ -212,28 +213,12 @@ def _composed(given: Given) -> RunConfig:
     if (continued := with_adapter(config, given)) is not given:
         given = continued
         config = typed(sizes | continued)
-    return _with_default_codec(with_stretched_positions(with_pretrained(config, given), given), given)
-
-
-def _with_default_codec(config: RunConfig, given: Given) -> RunConfig:
-    """Return the config with `transform` if it is of a new, wide model over the internet, and chooses no codec."""
-    is_chosen = any(key.startswith("codec.") and key != "codec.ratio" for key in given)
-    is_new = not config.model.is_pretrained
-    if is_chosen or not is_new or config.mesh.profile != "wan" or config.model.hidden_size < TRANSFORM_WIDTH:
-        return config
-    return dataclasses.replace(config, codec=dataclasses.replace(config.codec, name="transform"))
-
-
-def without_profiles_codec(config: RunConfig, given: Collection[str]) -> RunConfig:
-    """Return the config with 8 bits if only `mesh.profile` has chosen `transform`, which labs get only by asking."""
-    if config.codec == CodecConfig() or not has_default_codec(config) or any(key.startswith("codec.") for key in given):
-        return config
-    return dataclasses.replace(config, codec=CodecConfig())
-
-
-def has_default_codec(config: RunConfig) -> bool:
-    """Whether the section `codec` is what the run gets if nobody sets anything in it."""
-    return config.codec == _with_default_codec(dataclasses.replace(config, codec=CodecConfig()), {}).codec
+    config = with_stretched_positions(with_pretrained(config, given), given)
+    if config.site.is_invited and is_former_roster(config.site.folder.expanduser() / ROSTER):
+        former = former_defaults(config.model, config.mesh.profile, given)
+        if former.keys() - given.keys():
+            return _composed(former | given)
+    return with_default_codec(config, given)
 
 
 def as_dict(config: RunConfig) -> dict[str, Any]:

@@ -13,8 +13,8 @@ from typing import Any
 from rich.console import Console
 
 from orchestrator.config.custom_codec import with_custom_codec
+from orchestrator.config.default_codec import with_default_codec
 from orchestrator.config.given import from_argument
-from orchestrator.config.loading import without_profiles_codec
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.output.files import dump, plain
@@ -24,6 +24,7 @@ from orchestrator.planning.founders import founders_of
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import speed_limit
+from orchestrator.planning.machines.participant import span_the_internet
 from orchestrator.planning.machines.participants_file import read_participants, written_settings
 from orchestrator.planning.machines.this_machine import measured_flops
 from orchestrator.planning.offers import is_exact_pretraining
@@ -86,8 +87,10 @@ def make_plan(
     speed = partial(costs.mean_flops_per_s, config.layout.stages)
     bf16 = config.local.compute_type(config.model.dtype, has_bf16=True) == "bf16"
     listed = read_participants(participants, speed, bf16=bf16) if participants else None
-    if listed and given is not None and any(machine.site for machine in listed):  # as `tessera host --sites` does
-        config = without_profiles_codec(config, given)
+    profile = {}
+    if listed and given is not None and "mesh.profile" not in given and span_the_internet(listed):
+        config = with_default_codec(replace(config, mesh=replace(config.mesh, profile="wan")), given)
+        profile = {"mesh.profile": "wan"}
     kept = {key for argument in arguments for key in from_argument(argument)}
     in_bf16 = read_participants(participants, speed) if participants and not bf16 else None
     measured = partial(measured_flops, costs.model, config.train.seq_len)
@@ -101,7 +104,7 @@ def make_plan(
     )
     if not participants:
         return plan
-    return replace(plan, ignored=list(unused_settings(plan, written_settings(participants))))
+    return replace(plan, ignored=list(unused_settings(plan, written_settings(participants))), assumed=profile)
 
 
 def plan_json(plan: RunPlan, notify: Notify = silent) -> dict[str, Any]:

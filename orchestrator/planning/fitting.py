@@ -8,17 +8,19 @@ from dataclasses import replace
 from itertools import product
 from operator import attrgetter
 
-from orchestrator.config.loading import TRANSFORM_WIDTH
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.chat_speed import computing_tokens_per_s
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
-from sharding.codecs.formats import UNCALIBRATED_RATIO
-from sharding.config import CodecConfig, FrozenType
+from sharding.codecs.formats import UNCALIBRATED_RATIO, codec_method
+from sharding.config import FrozenType
 from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER, ROUNDED
 from sharding.plan.partition import whole_stage
 
 FROZEN_WORTH: dict[FrozenType, float] = {"model": 1.0, "bf16": 1.05, "int8": 1.1, "int6": 1.2, "nf4": 1.5}
+
+TRANSFORM_WIDTH = 256
+"""The smallest hidden size at which a plan tries `transform`; see docs/internals/codecs.md."""
 
 # How many times as fast a choice has to make a step. The more it costs in loss, the higher the number.
 TRANSFORM_WORTH = 1.25
@@ -88,7 +90,8 @@ def variants(
         ]
     if tight and not local.activation_checkpointing and "local.activation_checkpointing" not in given:
         recomputes.append("auto" if all(machine.box and machine.card for machine in machines) else True)
-    has_codec = config.codec.name != CodecConfig.name or any(key.startswith("codec.") for key in given)
+    # An exact codec is asked for, or the default of a cluster. Only the internet's 8 bits are the plan's to replace.
+    has_codec = not codec_method(config.codec.name).has_code_types or any(key.startswith("codec.") for key in given)
     if model.is_pretrained and model.hidden_size >= TRANSFORM_WIDTH and len(machines) > 1 and not has_codec:
         transform = replace(config.codec, name="transform", ratio=float(UNCALIBRATED_RATIO))
         codecs += [replace(transform, bits=TWO_STAGE_BITS)] * tight + [transform]

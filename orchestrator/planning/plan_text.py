@@ -399,7 +399,7 @@ def best_settings(plan: RunPlan) -> str:
     founders = founders_of(plan)
     replicas = {} if founders is None else {"layout.replicas": str(founders.replicas)}
     degrees = differing_settings(plan.chosen, replace(plan.chosen, local=plan.best.local or plan.chosen.local))
-    return settings(plan.best, degrees | plan.traffic_settings | replicas)
+    return settings(plan.best, plan.assumed | degrees | plan.traffic_settings | replicas)
 
 
 def _changes(plan: RunPlan) -> Table:

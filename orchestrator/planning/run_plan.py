@@ -202,6 +202,8 @@ class RunPlan:
     """Whether layouts are ranked by tokens per second, and not by the time to a loss."""
     ignored: Sequence[str] = ()
     """Sentences on the settings of the participants file that count only in another kind of run."""
+    assumed: dict[str, str] = field(default_factory=dict)
+    """The settings that `config` has only because of the participants' network, by key."""
 
     @property
     def chat_tokens_per_s(self) -> float:

@@ -180,12 +180,11 @@ def _is_flowing_pretraining(config: RunConfig) -> bool:
 
 def tried_ratios(config: RunConfig) -> tuple[float, ...]:
     """Return the ratios of `transform` that a plan compares for a new model."""
+    if config.codec.ratio <= FULL_WIDTH_RATIO and not config.model.subspace:
+        return PLAIN_RATIOS  # a plan does not take the plain export away from a config that has one
     if not _is_flowing_pretraining(config):
         return RATIOS
-    if config.model.subspace:
-        return FLOWING_RATIOS
-    # A plan does not take the plain export away from a config that has one.
-    return PLAIN_RATIOS if config.codec.ratio <= FULL_WIDTH_RATIO else PLAIN_RATIOS + FLOWING_RATIOS
+    return FLOWING_RATIOS if config.model.subspace else PLAIN_RATIOS + FLOWING_RATIOS
 
 
 def _codecs(config: RunConfig, kept: Collection[str]) -> Iterator[RunConfig]:

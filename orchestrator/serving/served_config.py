@@ -20,7 +20,7 @@ from orchestrator.export.base_model import base_name, locate_base
 from orchestrator.export.places import Found, find_checkpoint
 from orchestrator.saved.changed_settings import saved_settings
 from sharding.codecs.narrow_boundaries import model_boundaries
-from sharding.config import CodecConfig, LayoutConfig, ModelConfig
+from sharding.config import INT8, CodecConfig, LayoutConfig, ModelConfig
 from sharding.inspection.settings import with_installed_transformers
 from sharding.pretrained.adapters import is_adapter_source
 from sharding.pretrained.hub import CONFIG, hub_name_in
@@ -78,7 +78,7 @@ def served_config(
     ):
         commit = chosen
     run = ""
-    trained_with = CodecConfig()
+    trained_with = INT8
     if not is_model(source):
         found = find_checkpoint(source, commit)
         layer = _of_checkpoint(found, base, given.keys())

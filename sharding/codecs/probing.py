@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from sharding.codec_ends import CodecEnds
 from sharding.codecs.custom import Decode, Encode, as_bytes, as_tuple, functions_of, type_name
 from sharding.codecs.formats import CODECS, TYPE_BYTES, CodecDescription, Direction, StatedMessage, StatedTensor
-from sharding.config import CodecConfig, ModelConfig
+from sharding.config import INT8, CodecConfig, ModelConfig
 from sharding.model.learned_ends import SIDES, LearnedEnd, new_codec
 from sharding.parts import PartError, find_part
 
@@ -60,7 +60,7 @@ def described(
                 messages = [_tried(*functions_of(part, way), width, seq_len, is_open) for way in Direction]
             description = CodecDescription(forward=messages[0], backward=messages[1])
         else:
-            description = CodecDescription(rounding=getattr(part, "rounding", CodecConfig.name))
+            description = CodecDescription(rounding=getattr(part, "rounding", INT8.name))
     return replace(codec, source_hash=source_hash, description=description.as_values()), ends
 
 

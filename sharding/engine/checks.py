@@ -57,8 +57,9 @@ class StageChecks:
         self.measures = False
         self.received_size = -1.0
         self.received_turn = -1.0
-        """1 less the cosine between the last activation's mean over its tokens and those before it."""
-        self._direction = UsualDirection()
+        """1 less the cosine between the last tensor's mean over its tokens and those of its kind before it."""
+        self._directions = {False: UsualDirection(), True: UsualDirection()}
+        """Whether they are gradients -> what the tensors that arrive have in common."""
         self.distort: Callable[[Array, bool], Array] | None = None
         """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
         passes.arriving = self._measure
@@ -71,8 +72,7 @@ class StageChecks:
         x_BTK = self._codecs.sent_channels(codec, x_BTD.detach())
         reads = self._passes.reads
         reads.later(size_on_device(x_BTK), partial(setattr, self, "received_size"))
-        if not is_gradient:
-            reads.later(self._direction.add_on_device(x_BTK), partial(setattr, self, "received_turn"))
+        reads.later(self._directions[is_gradient].add_on_device(x_BTK), partial(setattr, self, "received_turn"))
 
     def _leaving(self, x_BTD: Tensor, is_gradient: bool) -> Tensor:
         distort = self.distort

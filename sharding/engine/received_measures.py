@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 NEWEST_WEIGHT = 0.25
-"""The weight of an activation's direction in the usual one."""
+"""The weight of a tensor's direction in the usual one."""
 
 
 def size_on_device(x_BTK: Tensor) -> Tensor:
@@ -25,13 +25,13 @@ def root_mean_square(x_BTK: Tensor) -> float:
 
 
 class UsualDirection:
-    """A moving average of the directions of activations' means over their tokens."""
+    """A moving average of the directions of tensors' means over their tokens."""
 
     def __init__(self) -> None:
         self._usual_K: Tensor | None = None
 
     def add(self, x_BTK: Tensor) -> float:
-        """Take an activation; return 1 less the cosine between its direction and the usual one."""
+        """Take an activation or a gradient; return 1 less the cosine between its direction and the usual one."""
         return float(self.add_on_device(x_BTK))
 
     def add_on_device(self, x_BTK: Tensor) -> Tensor:

@@ -129,7 +129,7 @@ def test_the_bytes_are_those_of_its_tensors(register, kind, forward, backward):
 def test_options_and_single_boundaries(examples):
     config = configured("codec.overrides=[{who: boundary-1, name: topk}]", "codec.options={share: 0.125}")
     sizes = [boundary_bytes_per_token(config.codec.at(number), config.model, Direction.FORWARD) for number in (0, 1)]
-    assert sizes == [WIDTH + 3, 6 * 3]
+    assert sizes == [4 * WIDTH, 6 * 3]
     assert [part.name for part in config.custom_parts] == ["topk"]
 
 

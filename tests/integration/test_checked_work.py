@@ -21,12 +21,12 @@ from sharding.config import AveragingConfig
 pytestmark = pytest.mark.slow
 
 
-def world_with_cheater(layout: list[int], name: str, lie: Lie, interval: int = 1) -> RuntimeWorld:
+def world_with_cheater(layout: list[int], name: str, lie: Lie, interval: int = 1, liars: int = 0) -> RuntimeWorld:
     spec = base_spec(
         len(layout), min(layout), steps=3 * interval, microbatch_size=4, seq_len=8, local_snapshot_interval=0
     )
     averaging = AveragingConfig(interval, growth=0.0)
-    world = RuntimeWorld(0, layout, replace(spec, consensus=ConsensusConfig(0, 1.0), averaging=averaging))
+    world = RuntimeWorld(0, layout, replace(spec, consensus=ConsensusConfig(liars, 1.0), averaging=averaging))
 
     def watch(home, effect) -> None:
         if home.name == name and isinstance(effect, effects.Compute) and effect.job.step >= interval:
@@ -60,7 +60,8 @@ def test_nothing_of_a_convicted_members_step_stays_in_any_stage(name: str, lie: 
 
 
 def test_status_and_report_name_two_replicas_that_disagree() -> None:
-    with world_with_cheater([2, 2], "s0r1", Lie.REPLAY) as world:
+    """Where voters may lie, a dispute does not end the run."""
+    with world_with_cheater([2, 2], "s0r1", Lie.REPLAY, liars=1) as world:
         world.invariants._broken = lambda text: None  # the wrong work is committed
         world.until(lambda: 2 in world.invariants.steps, 600)
         status, report = seen_by(world, "s0r0")

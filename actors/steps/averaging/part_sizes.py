@@ -24,6 +24,7 @@ from checkpoint.compat.moved import deprecated
 
 # A part may be as large as all others together: but always this many times the largest, and never more than that.
 # Honest parts of a few microbatches are twice the largest in one step of twenty, and each refusal costs a step.
+# So members that trust each other always allow the most: they look for faulty devices, and not for careful cheats.
 LEAST = 3.0
 MOST = 8.0
 
@@ -255,7 +256,8 @@ class PartSizes:
             return math.isinf(part.norm)
         largest = max(largest_like(one, part.count, part.steps, part.length) for one in known)
         together = sum(largest_like(one, part.count, part.steps, part.length) for one in others)
-        limit = max(LEAST * largest, min(together, MOST * largest), LEAST * max(repeated, default=0.0))
+        allowed = MOST * largest if self._context.setup.is_trusted else min(together, MOST * largest)
+        limit = max(LEAST * largest, allowed, LEAST * max(repeated, default=0.0))
         is_small = part.norm < SMALL * min(smallest_like(one, part.count) for one in known)
         is_large = part.norm > limit and (math.isinf(part.norm) or self._knows_whole_rounds(known))
         return is_large or (is_small and not repeated)

@@ -1,4 +1,4 @@
-"""Telling the owner of differences that convict nobody, as in a stage of two replicas."""
+"""Differences that convict nobody, as in a stage of two replicas. The owner is told, and lasting ones end the run."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from actors.run_events.checks import PartDisputed, RoundDisputed, WorkDisputed
 from actors.steps.checks.messages import Dispute
+from actors.steps.checks.verdict import accusers_needed
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import is_contributor
 from actors.steps.core.hooks import DecisionChange
@@ -18,6 +19,10 @@ REMINDER_STEPS = 100
 MAX_NAMED = 8
 MAX_UNCONFIRMED = 3
 """An honest witness has one wrong neighbour at most. Disputes about more members in one round are a fault."""
+LASTING_PASSES = 3
+"""Two replicas that disagree in this many checks in a row end the run. A single glitch does not."""
+LASTING_PARTS = 5
+"""The same for their parts in this many commits in a row, of which a loss spike explains one or two."""
 
 
 class Disputes(Part):
@@ -27,14 +32,48 @@ class Disputes(Part):
         super().__init__(context)
         self._unconfirmed: dict[str, set[str]] = {}
         """Contributor -> the members about which it alone has told in this round."""
+        self._in_a_row: dict[tuple[str, bool], list[int]] = {}
+        """(Member, whether it is about its parts) -> the steps of its disputes since it last agreed with its twin."""
 
     def decided(self, change: DecisionChange) -> None:
         """Forget disputes about those that are gone, or convicted."""
         context = self._context
         for peer in [peer for peer in context.disputes if context.view.member(peer) is None]:
             del context.disputes[peer]
+        for peer, of_parts in list(self._in_a_row):
+            has_agreed = of_parts and change.next_step and self._in_a_row[peer, of_parts][-1] != change.before.step
+            if has_agreed or change.rolled_back or change.convicts or context.view.member(peer) is None:
+                del self._in_a_row[peer, of_parts]
         if change.next_step:
             self._unconfirmed.clear()
+
+    def is_stalemate(self, stage: int) -> bool:
+        """Whether a stage has too few replicas to convict one, in a run whose members trust each other's word.
+
+        Among strangers, a dispute must not end the run, because anybody could cause one.
+        """
+        context = self._context
+        return context.setup.is_trusted and len(context.view.replicas(stage)) <= accusers_needed(context.decision)
+
+    def agreed(self, peer: str) -> None:
+        """A twin has confirmed a member's pass."""
+        self._in_a_row.pop((peer, False), None)
+
+    def unsettled(self, peer: str, other: str, stage: int, *, of_parts: bool = False) -> None:
+        """Count a dispute that no third replica can decide. If it lasts, end the run: each step spoils the model."""
+        context = self._context
+        if not self.is_stalemate(stage):
+            return
+        steps = self._in_a_row.setdefault((peer, of_parts), [])
+        if not (of_parts and context.step in steps):
+            steps.append(context.step)
+        if len(steps) >= (LASTING_PARTS if of_parts else LASTING_PASSES):
+            names = " and ".join(sorted(map(context.name, (peer, other))))
+            context.fail(
+                f"{names} keep computing different results for stage {stage}, at least since step {steps[0]}, and no "
+                "third replica can say which is faulty. Test their machines with `tessera doctor --device`, and "
+                "resume from a checkpoint before that step, without the faulty one or with three replicas"
+            )
 
     def report(self, peer: str, others: tuple[str, ...], *, of_parts: bool = False, in_round: bool = False) -> None:
         """This participant has seen that a member and others of its stage disagree."""

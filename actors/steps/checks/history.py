@@ -17,7 +17,7 @@ FACTOR = 3.0
 DEVIATIONS = 4.0
 """A loss is unusual this many standard deviations above their mean."""
 
-# The mean of an activation is unusual if it has turned this far, and this many times as far as the remembered ones.
+# The mean of a tensor is unusual if it has turned this far, and this many times as far as the remembered ones.
 TURN = 0.5
 TURN_FACTOR = 1.5
 
@@ -45,7 +45,7 @@ class Sizes:
 
 
 class Turns(Sizes):
-    """Of the activations' means. Tokens of all microbatches have much in common, which noise and flipped ones lack."""
+    """Of the tensors' means. Tokens of all microbatches have much in common, which noise and flipped ones lack."""
 
     def is_unusual(self, value: float) -> bool:
         """Whether a value is a reason for a check."""

@@ -39,8 +39,7 @@ class PartAccusations(Part):
         super().__init__(context)
         self._convictions = convictions
         self._disputes = disputes
-        me = context.me.peer_id
-        self.sizes = PartSizes(context, self._accuse, lambda peer: disputes.report(peer, (me,), of_parts=True))
+        self.sizes = PartSizes(context, self._accuse, self._dispute)
         self._refuted: Counter[str] = Counter()
         self._findings: dict[str, dict[str, PartFinding]] = {}
         """Accused replica -> witness -> its finding."""
@@ -83,6 +82,11 @@ class PartAccusations(Part):
         """Nothing is proven by the sender's parts so far. They are still left out, and the owner is told."""
         if self._refuted.pop(peer, 0):
             self._disputes.report(peer, (self._context.me.peer_id,), of_parts=True)
+
+    def _dispute(self, peer: str) -> None:
+        me = self._context.me
+        self._disputes.report(peer, (me.peer_id,), of_parts=True)
+        self._disputes.unsettled(peer, me.peer_id, me.stage, of_parts=True)
 
     def _accuse(self, peer: str) -> None:
         context = self._context

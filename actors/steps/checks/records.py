@@ -1,5 +1,7 @@
 """What has crossed this participant's boundaries: it signs what it sends, checks the signatures of what it gets, and
-keeps both for twins. So a check needs nothing from the member that is checked, which cannot refuse it."""
+keeps both for twins. So a check needs nothing from the member that is checked, which cannot refuse it.
+
+Hashes and copies of large tensors take time. So in a step that begins without any twin, nothing is signed or kept."""
 
 from __future__ import annotations
 
@@ -87,6 +89,8 @@ class Records(Part):
         """The oldest first."""
         self._nbytes = 0
         self._unread: list[tuple[TokensOf, CheckOrder]] = []
+        self._began_with_twins: bool | None = None
+        """Whether any stage had a second replica when the step began; None if this process has not seen it begin."""
 
     def decided(self, change: DecisionChange) -> None:
         """Forget work that is over."""
@@ -95,6 +99,24 @@ class Records(Part):
             self._done = {}
             self._nbytes = 0
             self._unread = []
+        if change.ends_work:
+            context = self._context
+            has_missed_one = change.decision.slot != change.before.slot + 1
+            has_twins = any(len(context.view.replicas(stage)) > 1 for stage in range(context.setup.stages))
+            self._began_with_twins = None if has_missed_one else has_twins
+
+    def is_exempt(self, message: Forward | Backward) -> bool:
+        """Whether a message belongs to a microbatch that nobody signs. Its first stage decides that."""
+        if message.signed or not self._context.setup.is_trusted:
+            return False
+        if isinstance(message, Backward):
+            return self._began_with_twins is not True and message.index not in self._open
+        if message.purpose is not Purpose.TRAIN:
+            return False
+        is_exempt = self._began_with_twins is False or (self._began_with_twins is None and message.stage > 0)
+        if is_exempt:
+            self.drop(message.index)  # that of an earlier route
+        return is_exempt
 
     # What arrives, and what leaves
 
@@ -175,6 +197,10 @@ class Records(Part):
         me = context.me
         answer = SignedAnswer(me.peer_id, context.step_id, index, me.stage, inner_steps, inputs, left.digest)
         return (signed(context.proofs, answer), *([cause.answer] if cause.answer else []))
+
+    def is_under_way(self, index: int) -> bool:
+        """Whether a microbatch was taken with its signatures, and is not done."""
+        return index in self._open
 
     def under_way(self, index: int) -> Record:
         """Return the record of a microbatch that was taken, and is not done."""

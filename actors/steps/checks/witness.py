@@ -96,6 +96,7 @@ class Witness(Part, PassWatch):
         self._gradients = Sizes()
         self._losses = Losses()
         self._turns = Turns()
+        self._gradient_turns = Turns()
         self._repeats = Repeats()
         self._checks: dict[bytes, _Check] = {}
         """Open ones, by their seed."""
@@ -139,6 +140,7 @@ class Witness(Part, PassWatch):
             self._gradients = Sizes()
             self._losses = Losses()
             self._turns = Turns()
+            self._gradient_turns = Turns()
         self._unrelated = {peer: count for peer, count in self._unrelated.items() if view.member(peer) is not None}
         for peer in self._confirmed.keys() - view.peers:
             del self._confirmed[peer]
@@ -174,6 +176,8 @@ class Witness(Part, PassWatch):
 
     def admits(self, message: Forward | Backward, payload: Payload) -> bool:
         """Whether the sender has signed what has come, and does not evade the checks that can convict it."""
+        if self._records.is_exempt(message):
+            return True
         if not self._record(message, payload):
             return False
         is_answer = isinstance(message, Backward) or (message.purpose is Purpose.TRAIN and message.stage > 0)
@@ -200,7 +204,7 @@ class Witness(Part, PassWatch):
 
     def answered(self, message: Forward, event: Computed, loss: float, inner_steps: int) -> tuple[SignedAnswer, ...]:
         """Sign a result. After a microbatch's last pass here, choose whether its neighbours are checked."""
-        if message.purpose is not Purpose.TRAIN:
+        if message.purpose is not Purpose.TRAIN or not self._records.is_under_way(message.index):
             return ()
         record = self._records.under_way(message.index)
         kind = event.job.kind
@@ -216,7 +220,7 @@ class Witness(Part, PassWatch):
                 self._choose(message.index, record, stage - 1, seen, at_random=True)
             is_scored = self._context.setup.codec_steps.scores(self._context.step)  # no gradient has come back
             if stage < last:
-                seen = [] if is_scored else [(self._gradients, event.size)]
+                seen = [] if is_scored else [(self._gradients, event.size), (self._gradient_turns, event.turn)]
                 self._choose(message.index, record, stage + 1, seen, at_random=stage + 1 == last)
         return answers
 
@@ -340,6 +344,7 @@ class Witness(Part, PassWatch):
         differing = [one for one in valid if differs(*one)]
         if valid and not differing:
             self._confirmed[checked] += 1
+            self._disputes.agreed(checked)
             if context.is_holder(peer):
                 until = context.step + OVERRULED_ROUNDS * context.setup.averaging.interval
                 self._overruled |= dict.fromkeys(check.disagreeing, until)
@@ -393,6 +398,9 @@ class Witness(Part, PassWatch):
             if len(context.view.replicas(check.stage)) > accusers_needed(context.decision):  # the next may convict
                 self._watched[checked] = context.place(check.index)[0] + WATCHED_STEPS
             self._disputes.report(checked, tuple(check.disagreeing))
+            if check.findings and self._disputes.is_stalemate(check.stage):  # its next passes show whether that lasts
+                self._doubted[checked] = context.step + context.setup.rounds.length(context.step) + 1
+                self._disputes.unsettled(checked, check.disagreeing[0], check.stage)
         # If nobody can be convicted, they become usual, too: else all passes of a wrong replica would be checked.
         for history, value in () if len(check.disagreeing) > 1 else check.unusual:
             history.add(value)

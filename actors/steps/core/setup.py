@@ -37,17 +37,21 @@ class ConsensusConfig:
     """Voters that may lie without breaking the agreement: 0 for a run among friends, 1 if strangers vote. Decisions
     then need more votes and another round trip. It protects nothing while a third of the voters or more may lie: one
     liar needs four voters."""
-    check_share: Annotated[float, Interval(ge=0, le=1)] = 0.0
-    """With several stages: the usual fraction of a member's passes that another replica computes again; 0.02 if
-    strangers take part. With three or more replicas in its stage, a member whose work is wrong can be removed. 0: no
-    work is checked."""
+    check_share: Annotated[float, Interval(ge=0, le=1)] = 0.02
+    """With several stages: the usual fraction of a member's passes that another replica computes again. Of three or
+    more replicas, one whose work is wrong is removed. Two that keep disagreeing end a run that is not open. 0: no work
+    is checked."""
+
+
+UNCHECKED = ConsensusConfig(check_share=0.0)
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepSections(Sections):
     """The sections that the step protocol can read."""
 
-    consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
+    consensus: ConsensusConfig = UNCHECKED
+    """A run always passes its own. A simulation asks for the checks that it studies."""
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
 
     @cached_property
@@ -56,6 +60,11 @@ class StepSections(Sections):
         is_wanted = self.averaging.flowing and self.averaging.has_local_steps
         is_trusted = self.layout.stages - 1 in self.layout.reserved and not self.consensus.liars
         return is_wanted and is_trusted and not self.train.has_pairs
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the members trust each other's word: the run is not open, and no voter is expected to lie."""
+        return not (self.layout.reserved_stages or self.consensus.liars)
 
     @property
     def spares_disks(self) -> bool:

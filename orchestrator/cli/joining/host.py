@@ -13,7 +13,7 @@ from pathlib import Path
 from rich.console import Console
 
 from orchestrator.cli.joining.founding import found_command, founds, labs_defaults, with_founding_options
-from orchestrator.config.loading import as_settings, as_yaml, without_profiles_codec
+from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.doctor.command import warn_of_unused_proxies
 from orchestrator.hosting import runner
 from orchestrator.hosting.founding.taking_over import take_over_cuts
@@ -63,9 +63,6 @@ def host_command(
             if club.state().has_cuts:
                 return take_over_cuts(club, prepared(config), asked, given, say, system)
         take_over(prepared(config), asked.port, asked.address, asked.relay, say, system=system, name=asked.name)
-    if founds(options) and (plain := without_profiles_codec(config, given)) is not config:
-        config = plain
-        given |= {"codec.name"}  # the jobs remember it
     training = training_of(config, asked)
     if options.dry_run:
         check_run("host", config)

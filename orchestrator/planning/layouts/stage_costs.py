@@ -129,6 +129,7 @@ class StageCosts:
         self._recomputes = config.local.recomputes
         self._largest_share = config.layout.max_model_share
         self.sections = Sections(**Sections.taken_from(config, model=self.model))
+        self._checks = config.consensus.check_share > 0
         """The run's settings, with the model's sizes."""
         self._averaging = config.averaging
         self.round_steps = mean_round_steps(config)
@@ -273,7 +274,8 @@ class StageCosts:
     def _memory(self, stage: StageSpec, train: TrainConfig, replicas: int, *, on_gpu: bool, has_bf16: bool) -> float:
         run = self.sections if has_bf16 else replace(self.sections, local=without_bf16(self.sections))
         layout = dataclasses.replace(run.layout, stages=stage.stages, replicas=replicas)
-        needed = stage_memory(dataclasses.replace(run, train=train, layout=layout), stage, on_gpu=on_gpu)
+        run = dataclasses.replace(run, train=train, layout=layout)
+        needed = stage_memory(run, stage, on_gpu=on_gpu, checks=self._checks)
         return float((needed.gpu if on_gpu else needed.machine).total * run.local.world_size)
 
     def gradient_bytes(self, stage: StageSpec) -> float:

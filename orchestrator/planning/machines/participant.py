@@ -13,6 +13,8 @@ USUAL_STAY_S = 4 * 3600.0
 """Half of the contributors are assumed to leave within this time."""
 USUAL_TIME_SHARE = 0.7
 """The share of its time for which each lab is assumed to have its cards, if no site states one."""
+CLUSTER_LINK = HomeConnection.of_mbps(1000, 1000, 2)
+"""No link inside a cluster is slower than this one, or has a longer delay."""
 
 
 @dataclass(frozen=True)
@@ -106,6 +108,14 @@ class PlannedParticipant:
             machine_memory=share * self.machine_memory,
             card=card and Card(share * card.flops, share * card.fp32_flops, share * card.bytes_per_s),
         )
+
+
+def span_the_internet(machines: Sequence[PlannedParticipant]) -> bool:
+    """Whether a run of these machines needs `mesh.profile=wan`: they are at several sites, or have a home's links."""
+    if len({machine.site or machine.lab for machine in machines}) > 1:
+        return True
+    links = [machine.connection for machine in machines if not (machine.site or machine.lab)]
+    return any(min(link.up, link.down) < CLUSTER_LINK.up or link.delay_s > CLUSTER_LINK.delay_s for link in links)
 
 
 def states_time_shares(machines: Sequence[PlannedParticipant]) -> bool:

@@ -29,6 +29,7 @@ from orchestrator.config.started_model import ROSTER as ROSTER
 from orchestrator.config.started_model import roster_entries
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.ledger.genesis import founding_text
+from orchestrator.migrations.former_invitations import DEFAULTS_VERSION
 from orchestrator.run.participants.addresses import configured_address, invited_address
 from orchestrator.run.participants.founding import founding_signature, voters_of
 from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
@@ -128,6 +129,7 @@ def write_roster(
         "data": dataclasses.asdict(data),
         "members": [dataclasses.asdict(member) for member in members],
         "signature": signature,
+        DEFAULTS_VERSION: 2,
         **(roster_entries(model) if model is not None else {}),
         **(sealed or {}),
     }

@@ -14,7 +14,7 @@ from actors.run_events.driver import DataFound
 from actors.run_events.settings import SettingNotApplied
 from orchestrator.config.checks import with_model_share
 from orchestrator.config.custom_codec import with_custom_codec
-from orchestrator.config.loading import has_default_codec
+from orchestrator.config.default_codec import rounding_lines
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.schedule import schedule_warnings
@@ -71,11 +71,6 @@ from sharding.codecs.narrow_boundaries import model_boundaries
 NO_PLAIN_LLAMA = (
     "With `transform` above 6x, this model will be no plain Llama: its export has a modelling file, which transformers "
     "loads with trust_remote_code=True. codec.ratio=6 or lower gives a plain one."
-)
-DEFAULT_OF_WAN = (
-    "Unless a config names a codec, mesh.profile=wan chooses codec.name=transform with codec.ratio=16, in place of the "
-    "8 bits of codec.name=quantized. That changes the model, and not only its traffic. For 8 bits and an unchanged "
-    "model, begin the run with codec.name=quantized."
 )
 
 
@@ -140,10 +135,9 @@ def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:
 
 def _method_lines(config: RunConfig) -> list[str]:
     """Return what the codec, the subspace and the rounds mean for the model."""
-    lines = []
+    lines = rounding_lines(config)
     if model_boundaries(config.model, config.codec, config.layout):
-        may_choose = has_default_codec(config) and config.site.manages
-        lines.append(f"{DEFAULT_OF_WAN} {NO_PLAIN_LLAMA}" if may_choose else NO_PLAIN_LLAMA)
+        lines.append(NO_PLAIN_LLAMA)
     if config.model.subspace and config.site.trains:
         lines.append(subspace_warning(config.model.subspace))
     return [*lines, *round_notes(config), *method_notes(config)]

@@ -193,12 +193,8 @@ def _layout(config: RunConfig) -> Notes:
     if layout.stages == 1 and layout.max_model_share < 1:
         reason = "with layout.stages=1 each participant holds the whole model"
         yield from _unused(config, reason, "layout.max_model_share")
-    expects_guests = config.mesh.profile == "wan" or layout.reserved_stages or config.churn or layout.max_replicas
-    if layout.stages == 1:
+    if layout.stages == 1 and config.consensus.check_share:  # 0 also ends the checks of the average's parts
         yield from _unused(config, "only a neighbouring stage can have a pass checked", "consensus.check_share")
-    elif layout.replicas == 1 and not expects_guests:
-        reason = "with layout.replicas=1 no other replica can repeat the work until one joins"
-        yield from _unused(config, reason, "consensus.check_share")
 
 
 def _averaging(config: RunConfig) -> Notes:

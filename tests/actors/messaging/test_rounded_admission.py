@@ -40,5 +40,5 @@ def test_bytes_are_admitted_up_to_the_largest_chunk(message):
 def test_what_is_not_rounded_is_float32():
     assert fits(admission(), "replica", AVERAGE, vector(640)) and not fits(admission(), "replica", slice_(), vector(4))
     assert fits(admission(), "replica", STATE, vector(640)) and not fits(admission(), "replica", STATE, codes(640))
-    calibrating = admission(codec=CodecConfig(calibration_steps=[NOW]))
+    calibrating = admission(codec=CodecConfig("quantized", calibration_steps=[NOW]))
     assert fits(calibrating, "replica", slice_(), vector(1)) and not fits(calibrating, "replica", slice_(), codes(4))

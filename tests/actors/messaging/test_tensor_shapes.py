@@ -74,7 +74,7 @@ def test_each_boundary_has_its_own_codec() -> None:
 
 
 def test_quantized_activations_consist_of_codes_ranges_and_offsets() -> None:
-    one = admission(codec=CodecConfig(forward="int4", block_size=8))
+    one = admission(codec=CodecConfig("quantized", forward="int4", block_size=8))
     blocks = TensorSpec("uint16", (2, 8, 2)), TensorSpec("uint8", (2, 8, 2))
     activation = TensorSpec("uint8", (2, 8, 8)), *blocks
     gradient = TensorSpec("uint8", (2, 8, 16)), *blocks
@@ -179,7 +179,12 @@ def test_before_the_shards_are_built_nothing_is_expected_of_their_lengths() -> N
 
 @pytest.mark.parametrize(
     "codec",
-    [CodecConfig(), CodecConfig(forward="int4", backward="int4"), CodecConfig("dense"), CodecConfig("transform")],
+    [
+        CodecConfig("quantized"),
+        CodecConfig("quantized", forward="int4", backward="int4"),
+        CodecConfig("dense"),
+        CodecConfig("transform"),
+    ],
 )
 def test_the_wire_accepts_the_tensors_of_every_codec(codec: CodecConfig) -> None:
     registry, model = build_registry(), spec_of(1).model

@@ -30,17 +30,19 @@ def test_defaults_then_preset_then_yaml_then_command_line(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("settings", "codec"),
     [
-        ([], "transform"),
+        ([], "quantized"),
+        (["mesh.profile=lan"], "dense"),
+        (["mesh.profile=local"], "dense"),
+        (["mesh.profile=local", "emulate.up_mbps=1"], "dense"),
+        (["model.preset=8b"], "quantized"),
+        (["codec.name=dense"], "dense"),
+        (["codec.dtype=bf16"], "dense"),
         (["codec.ratio=64"], "transform"),
-        (["mesh.profile=lan"], "quantized"),
-        (["model.preset=tiny-1.5m"], "quantized"),
-        (["codec.name=quantized"], "quantized"),
-        (["codec.forward=int4"], "quantized"),
+        (["mesh.profile=lan", "codec.ratio=4"], "transform"),
+        (["mesh.profile=lan", "codec.forward=int4"], "quantized"),
     ],
 )
-def test_a_wide_model_over_the_internet_has_transform_unless_it_chooses(
-    settings: list[str], codec: str, tmp_path: Path
-) -> None:
+def test_only_the_internet_or_the_user_makes_a_run_round(settings: list[str], codec: str, tmp_path: Path) -> None:
     config = load(None, ["model.preset=small-6m", "mesh.profile=wan", *settings])
     assert config.codec.name == codec
     (tmp_path / "written.yaml").write_text(as_yaml(config))

@@ -176,7 +176,7 @@ BASE = load(None, ["run_id=a"])
 SHARED = [
     "model.intermediate_size=64", "optimizer.lr=0.5", "optimizer.max_grad_norm=2.0", "train.steps=7", "train.seed=3",
     "train.local_snapshot_interval=3", "layout.replicas=3",
-    "codec.name=dense", "codec.forward=int4", "codec.block_size=32",
+    "codec.name=quantized", "codec.forward=int4", "codec.block_size=32",
     "data.source=x", "data.holdout=0.2", "data.fingerprint=f", "checkpoint.interval=7", "checkpoint.resume_timeline=1",
     "checkpoint.resume_commit=4", "checkpoint.first_timeline=3",
 ]  # fmt: skip

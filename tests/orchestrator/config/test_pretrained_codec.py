@@ -66,7 +66,8 @@ def test_a_codec_that_costs_more_than_a_hundredth_of_the_loss_gets_a_warning_wit
 
 
 def test_only_a_lossy_codec_of_a_pretrained_model_is_checked(settings):
-    runs = (settings, [*settings, "codec.name=dense"], [*settings, "layout.stages=1"], ["codec.name=transform"])
+    rounding = [*settings, "codec.name=quantized"]
+    runs = (rounding, settings, [*rounding, "layout.stages=1"], ["codec.name=transform"])
     assert [load(None, one).codec_steps.checks(0) for one in runs] == [True, False, False, False]
 
 

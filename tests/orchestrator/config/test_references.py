@@ -90,7 +90,7 @@ def test_a_scaling_from_a_variable_stretches_from_the_trained_length(monkeypatch
 
 def test_a_reference_gets_a_derived_default():
     config = load(None, ["model.preset=125m", "mesh.profile=wan", "run_id=${codec.name}", "checkpoint.url=c/${run_id}"])
-    assert (config.codec.name, config.checkpoint.url) == ("transform", "c/transform")
+    assert (config.codec.name, config.checkpoint.url) == ("quantized", "c/quantized")
 
 
 def test_mappings_and_lists_can_be_references(file, monkeypatch):

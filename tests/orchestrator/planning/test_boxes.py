@@ -17,7 +17,7 @@ from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.local_config import LocalConfig, LocalOverride
 
 RUN = ["model.preset=8b", "model.vocab_size=128256", "local.dtype=auto", "train.seq_len=4096"]
-RUN += ["train.microbatch_size=8", "train.num_microbatches=128"]
+RUN += ["train.microbatch_size=8", "train.num_microbatches=128", "codec.name=quantized"]
 MIDDLE = stages_of([8, 8, 8, 8])[1]
 (WHOLE,) = stages_of([32])
 

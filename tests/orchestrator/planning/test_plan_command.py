@@ -57,7 +57,7 @@ def test_the_limit_is_averaging() -> None:
 
 def speeds(*settings: str) -> dict[str, float]:
     """What other settings do to the speed of a run with these settings."""
-    config = load(None, [*SMALL, *settings])
+    config = load(None, [*SMALL, "codec.name=quantized", *settings])
     participants, layout = configured_run(config, lambda count: 0.0)
     return {change.settings: change.speed for change in setting_changes(config, participants, layout)}
 

@@ -9,7 +9,7 @@ from orchestrator.run.preparation.layout_summary import layout_lines
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ([], ["2 stages x 2 replicas", "Each participant: tensor parallel 1, data parallel 1, ZeRO 1, fp32.", "int8"]),
+        ([], ["2 stages x 2 replicas", "Each participant: tensor parallel 1, data parallel 1, ZeRO 1, fp32.", "dense"]),
         (["local.dtype=bf16", "local.data_parallel=2"], ["data parallel 2, ZeRO 2, bf16."]),
         (["local.dtype=auto"], ["ZeRO 1, fp32 (bf16 and ZeRO 2 on"]),
         (
@@ -19,7 +19,7 @@ from orchestrator.run.preparation.layout_summary import layout_lines
         (["codec.name=dense", "model.dtype=bf16"], ["dense (bf16)."]),
         (
             ["layout.stages=3", "codec.overrides=[{who: boundary-1, forward: int4}]"],
-            ["int8 gradients) at 0→1; quantized (int4 activations, int8 gradients) at 1→2"],
+            ["dense (fp32) at 0→1; quantized (int4 activations, int8 gradients) at 1→2"],
         ),
         (["layout.max_replicas=4"], ["2 replicas, growing to 8 participants"]),
         (["layout.stages=1"], ["1 stage x", "Codec between stages: none"]),

@@ -94,7 +94,9 @@ def test_a_ticket_has_what_the_run_decides_and_nothing_of_the_owners_machine(run
     assert (joined.run_id, joined.local.threads, joined.mesh.profile) == ("a-run", 2, "wan")
 
 
-@pytest.mark.parametrize(("chosen", "codec"), [([], "transform"), (["codec.name=quantized"], "quantized")])
+@pytest.mark.parametrize(
+    ("chosen", "codec"), [([], "quantized"), (["codec.name=dense"], "dense"), (["codec.ratio=16"], "transform")]
+)
 def test_a_joiner_has_the_codec_of_the_run(chosen: list[str], codec: str, tmp_path: Path) -> None:
     ticket = issue(load(None, [*(one for one in GIVEN if not one.startswith("codec.")), *chosen]), tmp_path)
     assert joining_config(ticket, prepare(ticket), []).codec.name == codec

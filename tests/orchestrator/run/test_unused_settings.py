@@ -34,9 +34,9 @@ CASES = [
     ("optimizer.momentum=0.9", "", "optimizer.name=sgd"),
     ("optimizer.beta2=0.99", "optimizer.name=sgd", "optimizer.name=muon"),
     ("optimizer.muon_momentum=0.8", "", "optimizer.name=muon"),
-    ("codec.ratio=8", "", "codec.overrides=[{who:boundary-1,name:transform}]"),
+    ("codec.ratio=8", "codec.name=dense", "codec.name=dense codec.overrides=[{who:boundary-1,name:transform}]"),
     ("codec.forward=int4", "codec.name=dense", ""),
-    ("codec.dtype=bf16", "", "codec.name=dense"),
+    ("codec.dtype=bf16", "codec.name=quantized", ""),
     ("codec.rotate=true", "codec.name=transform", "codec.name=transform codec.ratio=6"),
     ("codec.predicted_ids=9", "codec.name=transform", "codec.name=transform codec.ratio=4"),
     ("codec.calibration_tokens=9", "codec.name=transform", None),
@@ -57,8 +57,7 @@ CASES = [
     ("layout.holders=2", "", OPEN),
     ("layout.max_model_share=0.6", "layout.stages=1", ""),
     ("public.title=Ours", OPEN, f"{OPEN} public.page=page"),
-    ("consensus.check_share=0.02", "layout.replicas=1", ""),
-    ("consensus.check_share=0.02", "layout.stages=1 layout.replicas=3", "layout.stages=2 layout.replicas=3"),
+    ("consensus.check_share=0.1", "layout.stages=1 layout.replicas=3", "layout.stages=2 layout.replicas=3"),
     ("layout.spares=1", "mesh.invitation_dir=invitation", ""),
     ("layout.spares=1", "mesh.hosted=true", ""),
     ("averaging.outer_lr=0.8", "", "averaging.interval=2"),
@@ -219,9 +218,10 @@ def test_a_member_hears_of_her_own_settings_and_the_host_of_the_shared_ones(monk
 
 
 @pytest.mark.parametrize(
-    ("setting", "is_told"), [("", True), ("codec.name=quantized", False), ("codec.ratio=4", False)]
+    ("setting", "rounds", "is_plain"),
+    [("", True, True), ("mesh.profile=lan", False, True), ("codec.ratio=16", False, False)],
 )
-def test_a_host_hears_that_the_default_codec_changes_her_model(setting, is_told):
+def test_a_host_hears_what_her_codec_does(setting, rounds, is_plain):
     config = load(None, ["model.preset=8b", "model.vocab_size=256", *setting.split()], defaults=DEFAULTS)
     said = " ".join(founding_notes(config, config))
-    assert all(part in said for part in ("codec.ratio=16", "changes the model", "codec.name=quantized")) == is_told
+    assert ("rounded to 8 bits" in said, "no plain Llama" not in said) == (rounds, is_plain)

@@ -152,7 +152,7 @@ def test_a_calibration_comes_on_top_of_the_updates_and_is_followed_by_a_check(mo
     assert [step.step for step in coded if step.validation_loss] == [4, 7]
     (check,) = [step.check for step in coded + dense if step.check]
     assert (check.step, check.loss, check.dense_loss) == (4, coded[4].validation_loss, dense[0].validation_loss)
-    unvalidated = reference(model, CodecConfig(), dataclasses.replace(TRAIN, validate_every=0))[0]
+    unvalidated = reference(model, CodecConfig("quantized"), dataclasses.replace(TRAIN, validate_every=0))[0]
     assert (unvalidated.validation_loss, unvalidated.check.dense_loss) == (None, check.dense_loss)
 
 

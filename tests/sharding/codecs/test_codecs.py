@@ -89,7 +89,7 @@ CODES, RANGES, OFFSETS = np.zeros((2, 64), np.uint8), np.zeros((2, 1), np.uint16
 def test_arrays_of_another_type_shape_or_number_are_refused(
     name: str, arrays: tuple[np.ndarray, ...], says: str
 ) -> None:
-    codec = dense() if name == "dense" else build_boundary(CodecConfig(), ModelConfig()).forward
+    codec = dense() if name == "dense" else build_boundary(CodecConfig("quantized"), ModelConfig()).forward
     with pytest.raises(ValueError, match=says):
         codec.decode(arrays)
 

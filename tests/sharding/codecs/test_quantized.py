@@ -18,7 +18,8 @@ from sharding.plan.partition import partition
 
 def quantized(bits: int, block_size: int = 64, dtype: str = "fp32") -> Codec:
     return build_boundary(
-        CodecConfig(forward="int4" if bits == 4 else "int8", block_size=block_size), ModelConfig(dtype=dtype)
+        CodecConfig("quantized", forward="int4" if bits == 4 else "int8", block_size=block_size),
+        ModelConfig(dtype=dtype),
     ).forward
 
 
@@ -48,7 +49,7 @@ def test_the_error_on_normal_values_is_that_of_asymmetric_levels(bits: int, bloc
 def test_errors_of_equal_gradients_cancel_and_are_no_larger_for_it() -> None:
     torch.manual_seed(0)
     g = torch.randn(8, 1, 128).repeat(1, 400, 1)
-    dithered = build_boundary(CodecConfig(backward="int4"), ModelConfig()).backward
+    dithered = build_boundary(CodecConfig("quantized", backward="int4"), ModelConfig()).backward
     plain, error = sent(quantized(4), g) - g, sent(dithered, g) - g
     assert error.mean(1).norm() < 0.1 * plain.mean(1).norm() and error.norm() < 1.1 * plain.norm()
     assert torch.equal(sent(dithered, g[3:]), sent(dithered, g)[3:]), "data parallel ranks encode parts of a batch"
@@ -85,8 +86,8 @@ def test_parts_of_a_batch_are_encoded_as_in_the_whole_batch() -> None:
 @pytest.mark.parametrize(
     "config",
     [
-        CodecConfig(),
-        CodecConfig(forward="int4", block_size=32),
+        CodecConfig("quantized"),
+        CodecConfig("quantized", forward="int4", block_size=32),
         CodecConfig(name="dense"),
         CodecConfig(name="dense", dtype="bf16"),
         CodecConfig(name="transform", ratio=5),
@@ -112,7 +113,7 @@ def test_bytes_of_a_token() -> None:
     model = ModelConfig(hidden_size=256)
     sizes = [
         boundary_bytes_per_token(config, model, Direction.FORWARD)
-        for config in (CodecConfig(), CodecConfig(forward="int4"), CodecConfig(name="dense"))
+        for config in (CodecConfig("quantized"), CodecConfig("quantized", forward="int4"), CodecConfig(name="dense"))
     ]
     assert sizes == [256 + 4 * 3, 128 + 4 * 3, 1024]
 
@@ -131,7 +132,7 @@ def test_a_recomputed_activation_passes_the_boundary_in_the_same_way() -> None:
         model = ModelConfig(vocab_size=8, hidden_size=32, num_layers=2, intermediate_size=16)
         whole = whole_model(model, 0)
         whole.activation_checkpointing = again
-        boundaries = build_boundaries(CodecConfig(forward="int4"), model, 2)
+        boundaries = build_boundaries(CodecConfig("quantized", forward="int4"), model, 2)
         Crossings(whole, partition(model, 2), boundaries)
         torch.autograd.backward(whole(torch.arange(8).view(2, 4)).square().sum())
         gradients.append([parameter.grad for parameter in whole.parameters()])

@@ -88,7 +88,14 @@ ROTATED = CodecConfig(name="transform", ratio=5, rotate=True, predicted_ids=40)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "codec",
-    [DENSE, CodecConfig(), CodecConfig(forward="int4", backward="int4"), TRANSFORM, ROTATED, UNLIKE_BOUNDARIES],
+    [
+        DENSE,
+        CodecConfig("quantized"),
+        CodecConfig("quantized", forward="int4", backward="int4"),
+        TRANSFORM,
+        ROTATED,
+        UNLIKE_BOUNDARIES,
+    ],
     ids=str,
 )
 def test_the_reference_equals_stages_that_use_the_same_codec(codec: CodecConfig) -> None:
@@ -116,7 +123,11 @@ def _take_unless_last(
 def test_only_dense_tensors_make_the_loss_independent_of_the_number_of_stages() -> None:
     alone, dense, quantized = (
         steps[-1].validation_loss
-        for steps in (reference_steps(DENSE, 1), reference_steps(DENSE), reference_steps(CodecConfig(forward="int4")))
+        for steps in (
+            reference_steps(DENSE, 1),
+            reference_steps(DENSE),
+            reference_steps(CodecConfig("quantized", forward="int4")),
+        )
     )
     assert dense == alone
     assert quantized != pytest.approx(alone, rel=1e-5) and quantized == pytest.approx(alone, rel=0.05)

@@ -40,7 +40,9 @@ def train(codec: CodecConfig, replicas: int) -> tuple[list[float], np.ndarray]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", [CodecConfig(forward="int4", backward="int4"), TRANSFORM], ids=["int4", "transform"])
+@pytest.mark.parametrize(
+    "codec", [CodecConfig("quantized", forward="int4", backward="int4"), TRANSFORM], ids=["int4", "transform"]
+)
 def test_two_replicas_and_a_newcomer_send_the_codes_of_a_single_one(codec: CodecConfig) -> None:
     (losses, codes), (expected_losses, expected_codes) = train(codec, 2), train(codec, 1)
     assert losses == pytest.approx(expected_losses, rel=1e-4)

@@ -37,7 +37,7 @@ def test_every_zero_stage_equals_plain_torch(zero: int, name: str, bound: float)
 def test_with_quantized_tensors_between_stages_it_equals_plain_torch_with_the_same_codec(
     integers: Literal["int8", "int4"],
 ) -> None:
-    codec = CodecConfig(forward=integers, backward=integers, block_size=16)
+    codec = CodecConfig("quantized", forward=integers, backward=integers, block_size=16)
     losses, parameters = reference("sgd", codec)
     pipeline = Pipeline(1, optimizer("sgd"), codec=codec)
     for step in range(STEPS):

@@ -20,8 +20,8 @@ from tests.sharding.gpu.training import Setting, train
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 CODECS = {
     "dense": CodecConfig(name="dense"),
-    "int8": CodecConfig(),
-    "int4": CodecConfig(forward="int4", backward="int4"),
+    "int8": CodecConfig("quantized"),
+    "int4": CodecConfig("quantized", forward="int4", backward="int4"),
     "transform": CodecConfig(name="transform"),
     "channels": CodecConfig(name="transform", ratio=4),
 }
@@ -73,7 +73,7 @@ def setting_of(case, request):
     name = next((word for word in words if word in ("sgd", "muon")), "adamw")
     setting = Setting(
         LocalConfig(offload_dir=str(request.getfixturevalue("tmp_path")), **local),
-        next((CODECS[word] for word in words if word in CODECS), CodecConfig()),
+        next((CODECS[word] for word in words if word in CODECS), CodecConfig("quantized")),
         OptimizerConfig(name=name, warmup_steps=0, momentum=0.9, lr=0.1 if name == "sgd" else 3e-3),
         averaging=AveragingConfig(interval=2 if "local" in words else 1),
         stashes="stash" in words,

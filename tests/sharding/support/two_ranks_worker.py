@@ -88,14 +88,14 @@ def main(rank: int, world_size: int, meeting: str, folder: Path) -> None:
     out["one to two"] = [read(*pair, "bf16", "adamw", place, folder / "one-bf16") for pair in CROSSED]
     out["received"] = [receive(zero, place, folder / "donated") for zero in MOVED]
     out["pairs"] = loss_errors(place, zero_stage=3)
-    check_glitches(CodecConfig(), place, zero_stage=3)
+    check_glitches(CodecConfig("quantized"), place, zero_stage=3)
     out["custom"] = [custom_steps(place, zero_stage=zero) for zero in (1, 3)]
     out["local steps"] = [
         local_steps(Replicas(inner("adamw"), place=place, zero_stage=3)),
         local_steps(Replicas(inner("muon"), place=place, data_parallel=1, tensor_parallel=2)),
     ]
     out["pairs"] += loss_errors(place, **SPLIT)  # DeepSpeed remembers tensor parallelism, so it comes last
-    check_glitches(CodecConfig(), place, data_parallel=1, tensor_parallel=2)
+    check_glitches(CodecConfig("quantized"), place, data_parallel=1, tensor_parallel=2)
     out["custom"].append(custom_steps(place, data_parallel=1, tensor_parallel=2))
     end_rank(out)
 
