@@ -26,7 +26,7 @@ class CheckpointConfig:
 
     url: str = ""
     """Folder for checkpoints: a path, or a bucket (s3://, gs://, az://). Each stage needs a participant that
-    can access it. Empty: a club keeps them on its members' disks. Other runs write none, unless `keep_model` is set."""
+    can access it. Empty: a folder of this run in `models/` of telemetry.output; a club uses its members' disks."""
     interval: Annotated[int, Interval(ge=1, le=1_000_000_000), Unit("commits")] = 50
     """Commits until the next checkpoint is due."""
     keep_last: Annotated[int, Interval(ge=1, le=1_000_000)] = 3
@@ -36,8 +36,8 @@ class CheckpointConfig:
     keep_hours: Annotated[float, Interval(ge=0, le=1_000_000), Unit("hours")] = 0.0
     """How long keep_every_n keeps a checkpoint; 0: for ever."""
     resume: str = ""
-    """Resume from a checkpoint in this folder, whichever layout wrote it. Empty: a run without an invitation continues
-    the same training if it is unfinished in `url`."""
+    """Resume from a checkpoint in this folder. It supplies the settings that you do not name. Empty: a run without an
+    invitation continues the same training if it is unfinished in `url`."""
     resume_commit: Annotated[int, Interval(ge=0, le=1_000_000_000)] | None = None
     """Resume from the checkpoint of this commit. Empty: the newest good one."""
     resume_timeline: Annotated[int, Interval(ge=0, le=MAX_TIMELINE)] | None = None
@@ -48,10 +48,8 @@ class CheckpointConfig:
     """Number of the first training sample that this run takes from its corpus. The launcher sets it."""
     first_timeline: Annotated[int, Interval(ge=0, le=MAX_TIMELINE)] = 0
     """Timeline that this run begins with, above all others in its checkpoint folder. The launcher sets it."""
-    keep_model: bool = False
-    """Without `url`, an invitation or a club, write checkpoints to a folder of this run in `models/` of
-    telemetry.output. The same command continues a training run that was stopped; any other run gets a new folder.
-    For `tessera train`, it is on by default."""
+    is_own_folder: bool = False
+    """Whether `url` is the folder that the run has chosen for itself. The launcher sets it."""
     held_out: str = ""
     """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
     trustees: list[str] = field(default_factory=list)
@@ -106,6 +104,8 @@ class CheckpointConfig:
     applied_choice: str = ""
     """How the run's command goes back or skips. A repeated command finds it in the newest checkpoint, and does not do
     that again. The launcher sets it."""
+    keeps_data: bool = False
+    """Whether the data's files were taken from the resumed checkpoint's settings, and so must be the same."""
     is_restart: bool = False
     """Whether the run's driver has started it again on other nodes, so that its report goes on."""
 

@@ -40,7 +40,6 @@ CONFIG = {
     "train": {"steps": 20, "num_microbatches": 4},
     "layout": {"stages": 2, "replicas": 2, "max_model_share": 0.6},
     "codec": {"name": "dense"},  # so that the mesh computes what one process does
-    "checkpoint": {"keep_model": True},
     "faults": ["kill stage-1/0 at step 3"],
 }
 

@@ -27,7 +27,6 @@ CONFIG = {
     "model": {"num_layers": 2},
     "train": {"steps": 1000},
     "layout": {"stages": 2, "replicas": 1, "max_model_share": 0.6},
-    "checkpoint": {"keep_model": True},
 }
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
     import tessera
 
-    config = {"train.steps": 20, "checkpoint.keep_model": True}
+    config = {"train.steps": 20}
     result = tessera.simulate(config, callbacks=[lambda step: print(step.loss)])
     tessera.export(result.checkpoint, "my-model")
 

@@ -183,9 +183,7 @@ def _run(
 def _model(checkpoint: Place | Result | None, commit: int | None, base: Place) -> dict[str, Any]:
     place = checkpoint.checkpoint if isinstance(checkpoint, Result) else checkpoint
     if place is None:
-        raise ConfigError(
-            "The run has not kept its model. Set checkpoint.keep_model=true or checkpoint.url=checkpoints."
-        )
+        raise ConfigError("This result has no checkpoint.")
     return {"place": os.fspath(place), "commit": commit, "base": os.fspath(base)}
 
 

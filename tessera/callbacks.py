@@ -53,7 +53,7 @@ class Result:
     run_id: str
     outcome: Literal["finished", "stopped", "failed"]
     checkpoint: str | None
-    """The store with the run's model, for `export`, `generate` and `checkpoint.resume`; None if it was not kept."""
+    """The store with the run's model, for `export`, `generate` and `checkpoint.resume`; None if it has none."""
     folder: Path
     """The folder with report.html and report.json."""
     validation_loss: float | None

@@ -163,12 +163,10 @@ def _run(
 
 def _prepared(path: str | None, layers: list[Mapping[str, Any]], arguments: list[str]) -> RunConfig:
     """Return the config with its parts, and without the outputs that need Ray, a port or another process."""
-    from orchestrator.config.loading import command_defaults, given_keys, load
-    from orchestrator.saved.format_1 import resumes_format_1
+    from orchestrator.saved.continued_config import load_for
     from tessera.own_parts import prepared
 
-    defaults = command_defaults("simulate", given_keys(path, arguments, layers))
-    config = prepared(load(path, arguments, resumes_format_1, layers=layers, warn=_warn, defaults=defaults))
+    config = prepared(load_for("simulate", path, arguments, layers=layers, warn=_warn))
     telemetry = dataclasses.replace(
         config.telemetry, wandb="disabled", ray_metrics=False, live_page=False, progress="lines"
     )

@@ -27,14 +27,14 @@ from rich.console import Console
 from actors.interface.errors import problem, reason
 from checkpoint.storage.written_paths import without_file_url
 from orchestrator.config.job_files import check_outside_job, with_upload_hint
-from orchestrator.config.loading import as_settings, command_defaults, given_keys, load, paths_in_sources
+from orchestrator.config.loading import as_settings, given_keys, paths_in_sources
 from orchestrator.config.paths import OF_A_RUN, REPORT
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.standard_streams import FILE_WIDTH
 from orchestrator.run.ending.own_process import prepare_own_process
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.participants.names import run_name
-from orchestrator.saved.format_1 import resumes_format_1
+from orchestrator.saved.continued_config import load_for
 from sharding.parts import PartError
 from tessera import runs
 from tessera.callbacks import CallbackList, Event, Result, Step
@@ -132,9 +132,9 @@ def _config(
     path: str | None,
     layers: Sequence[Mapping[str, Any]],
     arguments: list[str],
-    defaults: Mapping[str, Any] | None = None,
+    command: str = "",
 ) -> RunConfig:
-    return load(path, arguments, resumes_format_1, layers=layers, warn=caller.warn, defaults=defaults)
+    return load_for(command, path, arguments, layers=layers, warn=caller.warn)
 
 
 def _given(path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> frozenset[str]:
@@ -230,7 +230,7 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
             settings["path"], settings["arguments"], options["name"], layers=settings["layers"], warn=caller.warn
         )
     else:
-        config = _config(caller, **settings, defaults=command_defaults(command, _given(**settings)))
+        config = _config(caller, **settings, command=command)
     caller.send(callbacks=config.telemetry.callbacks)
     places = REPORT if command == "reference" else OF_A_RUN
     config = prepared(config, source_writer(command, config, caller.ray), places=places)

@@ -24,19 +24,6 @@ class StepsGivenUp(RunEvent):
 
 
 @event("checkpoint", Severity.WARNING)
-class SamplesSkippedAgain(RunEvent):
-    """The run leaves out samples, as the run that wrote its checkpoint has done."""
-
-    commit: int
-    steps: int
-    template = (
-        "an earlier start has skipped samples already, and this one gives up those of {steps} more steps after step "
-        "{commit}. To keep them, stop now and start with `checkpoint.resume_commit={commit} checkpoint.skip_steps=0` "
-        "once, and from then on without both"
-    )
-
-
-@event("checkpoint", Severity.WARNING)
 class StepsNotSaved(RunEvent):
     """An invited run has failed everywhere, and had committed steps after its last checkpoint."""
 

@@ -16,7 +16,7 @@ from orchestrator.run.preparation.resolve import resolve_data
 
 CLUB = str(RUN_CONFIGS / "club.yaml")
 COMMON = (
-    *("train.objective=dpo", "train.seq_len=36", "data.holdout=0.25", "checkpoint.keep_model=false"),
+    *("train.objective=dpo", "train.seq_len=36", "data.holdout=0.25"),
     *("mesh.profile=lan", "layout.max_model_share=0.6", "local.threads=1", "local.dtype=fp32"),
     *("telemetry.wandb=disabled", "telemetry.progress=lines"),
 )

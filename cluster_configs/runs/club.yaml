@@ -29,7 +29,6 @@ train:
 optimizer:
   lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
 checkpoint:
-  keep_model: true  # also when this file is tried with `tessera simulate`
   interval: 20
   admission: trustees  # the host alone cannot give anybody trained weights; among strangers, write `host`
 serve:

@@ -28,5 +28,4 @@ telemetry:
   output: ~/tessera
 checkpoint:
   # The model is kept in ~/tessera/models/, also if the nodes do not share that folder. For a bucket, set a url.
-  keep_model: true
   # url: s3://bucket/folder

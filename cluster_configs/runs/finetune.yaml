@@ -27,8 +27,6 @@ train:
   validation_microbatches: 6  # rounded up, so that each score has two
 optimizer:
   lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
-checkpoint:
-  keep_model: true  # in outputs/models/; the last lines of the run say where
 telemetry:
   prompts:  # asked before and after, in other words than those of the data
     - Which city is the capital of Zorvania?

@@ -28,6 +28,5 @@ optimizer:
   warmup_steps: 100
   beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
-  keep_model: true  # in outputs/models/; the last lines of the run say where
   interval: 128
   trustees: [owner]  # sealed, but you alone can open it until you add the keys of others: `tessera trustee --help`

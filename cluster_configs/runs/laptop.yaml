@@ -19,5 +19,3 @@ train:
 optimizer:
   lr: 0.002
   warmup_steps: 50
-checkpoint:
-  keep_model: true  # in outputs/models/; the last lines of the run say where

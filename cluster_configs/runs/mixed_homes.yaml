@@ -37,6 +37,5 @@ optimizer:
 checkpoint:
   # Homes share no folder. To keep the model, give every site the same bucket. None of them can read what is in it:
   # url: s3://bucket/folder
-  keep_model: true  # without invitations, in outputs/models/
   interval: 32  # a checkpoint ends a round
   trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

@@ -30,6 +30,5 @@ optimizer:
   warmup_steps: 100
   beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
-  keep_model: true  # also when this file is tried with `tessera simulate`
   interval: 128
   admission: trustees  # the host alone cannot give anybody trained weights; among strangers, write `host`

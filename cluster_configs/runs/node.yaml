@@ -29,5 +29,4 @@ optimizer:
   lr: 0.0003
   warmup_steps: 2000
 checkpoint:
-  keep_model: true  # in outputs/models/; the last lines of the run say where
   interval: 500

@@ -77,7 +77,6 @@ checkpoint:
   # Only founders need the bucket, and none of them can read what is in it. With both lines, the same command resumes:
   # url: s3://bucket/folder
   # resume: ${checkpoint.url}
-  keep_model: true  # without invitations, in outputs/models/
   interval: 512  # founders upload about 4 GB a stage
   # Damage may be noticed late, and the newest three cover eight hours. Together these take about 1 TB:
   keep_every_n: 4096  # about one a day, if a step takes 20 s

@@ -77,7 +77,6 @@ checkpoint:
   # Only founders need the bucket, and none of them can read what is in it. With both lines, the same command resumes:
   # url: s3://bucket/folder
   # resume: ${checkpoint.url}
-  keep_model: true  # without invitations, in outputs/models/
   interval: 256  # founders upload about 10 GB a stage
   # Damage may be noticed late, and the newest three cover 18 hours. Together these take about 2.5 TB:
   keep_every_n: 1024  # about one a day, if a step takes 85 s

@@ -43,6 +43,5 @@ optimizer:
   min_lr_ratio: 0.0
   decay_embeddings: false
 checkpoint:
-  keep_model: true  # in outputs/models/
   interval: 16
   trustees: [owner]

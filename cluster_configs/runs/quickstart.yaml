@@ -19,7 +19,5 @@ train:
 optimizer:
   lr: 0.003
   warmup_steps: 4
-checkpoint:
-  keep_model: true  # in outputs/models/; the last lines of the run say where
 telemetry:
   prompts: ["def ", "class ", "return self.", "# The "]  # the trained model continues them

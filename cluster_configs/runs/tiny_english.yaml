@@ -28,8 +28,6 @@ train:
 optimizer:
   lr: 0.015
   warmup_steps: 5
-checkpoint:
-  keep_model: true  # in outputs/models/; the last lines of the run say where
 telemetry:
   wandb: disabled
   prompts: ["The American people", "We must", "Our economy", "I ask the Congress"]  # the trained model continues them

@@ -22,5 +22,4 @@ optimizer:
   lr: 0.0006
   warmup_steps: 500
 checkpoint:
-  keep_model: true  # in outputs/models/; the last lines of the run say where
   interval: 200

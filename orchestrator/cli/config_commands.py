@@ -18,10 +18,11 @@ from checkpoint.storage.user_folders import absolute_path
 from orchestrator.cli.declaring import Handler
 from orchestrator.cli.joining.examine import examine_ticket
 from orchestrator.config.job_files import check_outside_job
-from orchestrator.config.loading import command_defaults, given_keys, load
+from orchestrator.config.loading import given_keys, load
 from orchestrator.config.paths import REPORT
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
+from orchestrator.saved.continued_config import load_for
 from tessera import runs
 from tessera.dry_run import check_preparation, check_run, print_settings
 from tessera.own_parts import for_planning, prepared, with_parts
@@ -42,9 +43,7 @@ def _with_config(check: Check) -> Callable[[Work], Handler]:
     def decorate(work: Work) -> Handler:
         @wraps(work, assigned=("__name__", "__qualname__", "__doc__"))
         def handler(options: argparse.Namespace, console: Console) -> int:
-            defaults = command_defaults(getattr(options, "command", ""), given_keys(options.config, options.set))
-            resumes_format_1 = partial(_resumes_format_1, dry_run=options.dry_run)
-            config = load(options.config, options.set, resumes_format_1, defaults=defaults)
+            config = load_for(getattr(options, "command", ""), options.config, options.set, offline=options.dry_run)
             if getattr(options, "verbose", False):
                 config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
             if options.dry_run:
@@ -209,13 +208,6 @@ def _examine_machine(config: RunConfig, options: argparse.Namespace, console: Co
     of_clubs = () if options.reach or config.mesh.invitation_dir else check_clubs(config)
     config = prepared(config, places=())
     return show_findings(config, options.reach, as_json=options.json, console=console, further=of_clubs)
-
-
-def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
-    from orchestrator.saved.format_1 import resumes_format_1
-
-    is_remote = local_path(config.checkpoint.resume) is None
-    return not (dry_run and is_remote) and resumes_format_1(config)  # a dry run needs no network
 
 
 def check_trace_speed(speed: float) -> None:

@@ -26,7 +26,6 @@ from orchestrator.run.participants.tickets import is_ticket
 from orchestrator.run.slurm.array_tasks import claim_run, claim_tickets
 from orchestrator.run.slurm.idle_watch import IdleState, idle_limited
 from orchestrator.run.slurm.job import correct_variables, job_id, node_count
-from orchestrator.run.slurm.job_checkpoints import job_checkpoints
 from orchestrator.run.slurm.requeue import Requeuer
 from tessera import runs
 from tessera.own_parts import prepared
@@ -54,13 +53,12 @@ def train_in_job(config: RunConfig, command_line: str, console: Console) -> int:
 
     def train() -> int:
         claim_run(config, correct_variables(notify))
-        attempt = dataclasses.replace(config, checkpoint=job_checkpoints(config, notify))
 
         def idle_state() -> IdleState:
             return IdleState(config.mesh, watcher.awaited, watcher.has_advanced)
 
         with idle_limited(config.run_id, idle_state, notify):
-            return runs.run_command("train", prepared(attempt), command_line, console, watcher)
+            return runs.run_command("train", prepared(config), command_line, console, watcher)
 
     return _with_requeue(train, has_progressed, notify)
 

@@ -78,7 +78,7 @@ def check(config: RunConfig) -> None:
         )
     if train.on_stage_lost == LostStagePolicy.SPARE and layout.spares < 1 and config.site.starts_all:
         raise ConfigError("train.on_stage_lost=spare needs layout.spares=1 or more.")
-    has_store = config.checkpoint.url or (config.checkpoint.keep_model and config.site.starts_all)
+    has_store = config.checkpoint.url or (config.site.starts_all and config.site.trains)
     may_roll_back = has_store or config.checkpoint.resume or not config.site.chooses_start
     if train.on_stage_lost == LostStagePolicy.ROLLBACK and not may_roll_back:
         raise ConfigError("train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url.")
@@ -181,7 +181,7 @@ def _check_serving(config: RunConfig) -> None:
     serve = config.serve
     if serve.answers and config.model.block:
         raise ConfigError(f"The block {config.model.block!r} has no key-value cache, so this model cannot be served.")
-    if serve.only and (config.checkpoint.url or config.checkpoint.keep_model):
+    if serve.only and config.checkpoint.url:
         raise ConfigError("A run with serve.only writes no checkpoints. Start it with `tessera serve`.")
     for key, local in variants(config.local).items():
         if serve.only and local.data_parallel > 1:

@@ -12,10 +12,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.config.settings import RESULTS
 
 _MODEL = ("model.", "data.tokenizer", "layout.layers_per_stage")
-_SOURCE = (
-    *(f"data.{name}" for name in ("source", "mix", "field", "encoding", "format", "split_at_marks", "splits")),
-    "data.id_type",
-)
+_SOURCE = tuple(f"data.{name}" for name in ("source", "mix", "encoding", "format", "splits", "id_type"))
 _RANKS = ("local.tensor_shares", "local.sequence_parallel")
 BELONG_TO = {
     "model.preset": _MODEL,
@@ -26,7 +23,7 @@ BELONG_TO = {
     "model.rope_scaling": ("model.rope_original_positions",),
     "data.source": _SOURCE,
     "data.mix": _SOURCE,
-    "data.tokenizer": ("data.tokenizer_revision", "data.vocab_size"),
+    "data.tokenizer": ("data.tokenizer_revision", "data.vocab_size", "model.vocab_size", "model.separator_id"),
     "train.steps": ("train.epochs",),
     "train.epochs": ("train.steps",),
     "train.objective": ("train.similar_questions", "data.ordinary", "data.replay", "optimizer.lr"),
@@ -50,22 +47,24 @@ def as_written(values: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in values.items() if key not in RESULTS} | automatic
 
 
-def unnamed_differences(stored: Mapping[str, Any], config: RunConfig, named: Collection[str]) -> dict[str, Any]:
-    """Return the stored value of each setting that the config has otherwise, although the user has not named it."""
-    found = _differences(stored, config)
-    if "codec.name" in stored and any(key.startswith("codec.") for key in found.keys() - named):
-        found["codec.name"] = stored["codec.name"]  # without a name, a stored `codec.ratio` would select its codec
-    return {key: value for key, value in found.items() if key not in named}
+def plain_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the value of each setting, by key, as a file would have it."""
+    return dict(to_jsonable_python(values_by_key(config)))
 
 
-def inherited(stored: Mapping[str, Any], config: RunConfig, named: Collection[str]) -> dict[str, Any]:
-    """Return the `unnamed_differences`, without those that belong to a value which the user has changed."""
-    changed = _differences(stored, config).keys() & named
-    outdated = tuple(start for key in changed for start in BELONG_TO.get(key, ()))
-    found = unnamed_differences(stored, config, named)
-    return {key: value for key, value in found.items() if not key.startswith(outdated)}
-
-
-def _differences(stored: Mapping[str, Any], config: RunConfig) -> dict[str, Any]:
-    now = as_written(to_jsonable_python(values_by_key(config)))
+def differences(stored: Mapping[str, Any], config: RunConfig) -> dict[str, Any]:
+    """Return the stored value of each setting that the config has otherwise."""
+    now = as_written(plain_settings(config))
     return {key: value for key, value in as_written(stored).items() if now.get(key, value) != value}
+
+
+def with_codec_name(taken: Mapping[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return some of the stored settings with the codec's name. Without it, `codec.ratio` would select its codec."""
+    has_codec = any(key.startswith("codec.") for key in taken)
+    return {**taken, "codec.name": stored["codec.name"]} if has_codec else dict(taken)
+
+
+def without_outdated(stored: Mapping[str, Any], changed: Collection[str]) -> dict[str, Any]:
+    """Return stored settings without those that belong to a value which the user has changed."""
+    outdated = tuple(start for key in changed for start in BELONG_TO.get(key, ()))
+    return {key: value for key, value in stored.items() if not key.startswith(outdated)}

@@ -54,7 +54,6 @@ MAX_PASSES = 6
 def load(
     path: str | Sequence[str] | None = None,
     overrides: Sequence[str] = (),
-    resumes_format_1: Callable[[RunConfig], bool] = lambda config: False,
     *,
     layers: Sequence[Mapping[str, Any]] = (),
     warn: Callable[[str], object] | None = None,
@@ -64,7 +63,7 @@ def load(
 
     Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML files, `layers` of
     settings, `overrides` (`train.steps=20`). The default of `codec.name` depends on the network and the model. It is
-    `dense` if `resumes_format_1` says so of the checkpoint, and with old names of settings. These cause one line for
+    `dense` with old names of settings. These cause one line for
     `warn`, by default on standard error. A command can have its own `defaults`.
     """
     old = OldSettings()
@@ -76,10 +75,9 @@ def load(
 
     def compose(given: Given) -> RunConfig:
         config = _composed(given)
-        if not names_codec and (old.is_old or (config.checkpoint.resume and resumes_format_1(config))):
+        if not names_codec and old.is_old:
             config = dataclasses.replace(config, codec=dataclasses.replace(config.codec, name="dense"))
-            origin = "such a config" if old.is_old else "a checkpoint of format 1"
-            old.imply(f"codec.name=dense, because {origin} is from before codecs")
+            old.imply("codec.name=dense, because such a config is from before codecs")
         return config
 
     try:
@@ -175,8 +173,15 @@ def given_keys(
     path: str | Sequence[str] | None, overrides: Sequence[str], layers: Sequence[Mapping[str, Any]] = ()
 ) -> frozenset[str]:
     """Return the keys of the settings that these sources of `load` name. The planner may choose the others."""
+    return frozenset(written_settings(path, overrides, layers))
+
+
+def written_settings(
+    path: str | Sequence[str] | None, overrides: Sequence[str], layers: Sequence[Mapping[str, Any]] = ()
+) -> Given:
+    """Return the settings that these sources of `load` name, as they are written. Raises ConfigError."""
     sources = (*map(from_file, config_files(path)), *map(from_mapping, layers), *map(from_argument, overrides))
-    return frozenset(key for source in sources for key in OldSettings().renamed(source, "The config"))
+    return merged([OldSettings().renamed(source, "The config") for source in sources])
 
 
 def paths_in_sources(
@@ -192,13 +197,8 @@ def paths_in_sources(
 
 
 def command_defaults(command: str, given: Collection[str]) -> dict[str, Any]:
-    """Return the `defaults` of `load` for a command. `given` is what `given_keys` returns.
-
-    A run on a cluster keeps its model. The setting's own default stays, since stored configs leave it out.
-    """
+    """Return the `defaults` of `load` for a command. `given` is what `given_keys` returns."""
     defaults: dict[str, Any] = {}
-    if command == "train" and "serve.only" not in given:
-        defaults["checkpoint.keep_model"] = True
     limits_others = {"layout.max_model_share", "layout.reserved_stages", "mesh.invitation_dir"}.intersection(given)
     if command in ("train", "simulate", "reference") and not limits_others:
         defaults["layout.auto_share"] = True

@@ -94,7 +94,7 @@ def check_decided(given: Given, config: RunConfig) -> None:
     tree = _tree(known | markers)
     for key, value in given.items():
         if key == "checkpoint.resume" and value in ("${checkpoint.url}", "${.url}"):
-            continue  # `keep_model` resumes the folder of its choice
+            continue  # a run resumes the folder of its choice
         if not has_reference(value):
             continue
         # A setting that is itself left open, such as an empty run_id, may be so because of what it refers to.
@@ -126,7 +126,7 @@ def _decided_at_start(config: RunConfig) -> dict[str, str]:
         late["model.vocab_size"] = "set model.vocab_size"
     if model.mask_documents and model.separator_id < 0:
         late["model.separator_id"] = "set model.separator_id"
-    if config.checkpoint.keep_model and not config.checkpoint.url:
+    if config.site.trains and not config.checkpoint.url:
         late["checkpoint.url"] = "set checkpoint.url"
     return late
 

@@ -11,9 +11,8 @@ from orchestrator.config.run_config import RunConfig
 def undisturbed_rounds(config: RunConfig) -> Iterator[range]:
     """Yield the steps of each round of a run in which none ends early."""
     rounds = config.rounds
-    saved = config.checkpoint
     step = 0
-    saved_every = saved.interval if saved.url or saved.keep_model else 0
+    saved_every = config.checkpoint.interval
     while step < rounds.steps:
         steps = range(step, step + bounded_length(rounds, step, saved_every, config.train.validate_every))
         yield steps

@@ -79,6 +79,11 @@ def has_other_ids(one: str, other: str, tokenizer: str) -> bool:
     return one[:_DOCUMENTS] != other[:_DOCUMENTS] and digest(tokenizer).startswith(one[_DOCUMENTS:_TOKENS])
 
 
+def has_same_documents(one: str, other: str) -> bool:
+    """Whether two fingerprints are of the same documents, however those are tokenised and divided."""
+    return one[:_DOCUMENTS] == other[:_DOCUMENTS]
+
+
 def has_same_tokens(one: str, other: str) -> bool:
     """Whether two fingerprints are of the same tokens, however those are divided into samples."""
     return one[_DOCUMENTS:_TOKENS] == other[_DOCUMENTS:_TOKENS]

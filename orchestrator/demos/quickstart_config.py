@@ -48,7 +48,7 @@ def load_quickstart(files: Sequence[str], settings: Sequence[str]) -> Quickstart
     config = dataclasses.replace(config, run_id=config.run_id or run_name())
     if not given & {"faults", "churn"}:
         config = dataclasses.replace(config, churn=_kill_and_join(config))
-    if config.checkpoint.keep_model and not config.checkpoint.url and "run_id" not in given:
+    if not config.checkpoint.url and "run_id" not in given:
         # In the usual folder, it would continue an interrupted quickstart, whose kill is over.
         url = str(Path(config.telemetry.output, MODELS, config.run_id))
         config = dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, url=url))

@@ -6,7 +6,7 @@ import dataclasses
 import os
 from typing import Any
 
-from orchestrator.export.places import nearby
+from orchestrator.saved.places import nearby
 from orchestrator.saved.pretrained_folders import remembered_folder
 from sharding.config import ModelConfig
 from sharding.pretrained.files import WeightFiles, commit_of

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 from checkpoint.catalog import CatalogEntry, checkpoint_ids, inspect
 from checkpoint.config import CheckpointConfig
@@ -18,14 +17,13 @@ from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.saved.best import best_checkpoint
 from orchestrator.saved.choice import MODELS, choose_checkpoint
+from orchestrator.saved.places import nearby
 from orchestrator.trustee.key_folder import own_public_key
 from orchestrator.trustee.members import store_named
 from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.pretrained.folders import has_gguf, other_weights
 from sharding.pretrained.hub import hub_name_in
 
-HIDDEN = ".../"
-"""The text that stands for the folders of an absolute path in reports and manifests."""
 REPORT = "report.json"
 MAX_REPORT_BYTES = 256 << 20
 
@@ -75,14 +73,6 @@ def find_checkpoint(
         raise NoCheckpointError(f"{place}: {error}") from None
 
 
-def nearby(stored: str, place: str) -> Iterator[str]:
-    """Yield the folders that a path from a report or a manifest may mean, seen from here and from `place`."""
-    folder = local_path(place)
-    starts = [Path.cwd(), *(() if folder is None else (Path(folder).absolute(), *Path(folder).absolute().parents))]
-    paths = (start / os.path.expanduser(stored.removeprefix(HIDDEN)) for start in starts)
-    yield from dict.fromkeys(str(path) for path in paths if stored and os.path.isdir(path))
-
-
 def _chosen(url: str, commit: int, timeline: int | None) -> Found:
     store = Store.open(url)
     choice = CheckpointConfig(resume_commit=commit, resume_timeline=timeline)
@@ -117,7 +107,7 @@ def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
     if report["config"]["checkpoint"].get("keepers") and (kept := store_named(run)) != run:
         return kept, run
     if not named:
-        raise NoCheckpointError("this run has not kept its model, because it had no checkpoint.url or keep_model.")
+        raise NoCheckpointError("this run has written no checkpoints.")
     path = local_path(named)
     paths = () if path is None else (path, f"{MODELS}/{os.path.basename(path)}")
     for url in [named] if path is None else [url for one in paths for url in nearby(one, place)]:

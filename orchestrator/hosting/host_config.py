@@ -11,7 +11,7 @@ from typing import Any
 from actors.participant.storage.state_dir import DECLARED_BOX, joined_folders
 from actors.transport.connections.proxy import use_proxy
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
-from orchestrator.config.inherited import as_written, inherited, unnamed_differences
+from orchestrator.config.inherited import as_written, differences, with_codec_name, without_outdated
 from orchestrator.config.loading import given_keys, load, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sources import from_arguments, merged, with_whole_values
@@ -216,14 +216,15 @@ def loaded_for_host(
         for key, value in as_written(first_settings(training)).items()
         if key in named or key.startswith("codec.") or (value == omitted().get(key) and key not in SOURCE)
     }
-    former = unnamed_differences(first, config, named)
+    other = differences(first, config)
+    former = with_codec_name({key: value for key, value in other.items() if key not in named}, first)
     if not former or settings_hash(asked_settings(config)) in known:
         return config
     with contextlib.suppress(ValueError):  # then it is no repeated command
         repeated = load(defaults | verbatim(former))
         if settings_hash(asked_settings(repeated)) in known:
             return repeated
-    return load(defaults | verbatim(inherited(first, config, named)))
+    return load(defaults | verbatim(without_outdated(former, other.keys() & named)))
 
 
 def _with_a_clubs_revision(load: Callable[[Mapping[str, Any]], RunConfig], name: str) -> RunConfig | None:

@@ -33,7 +33,9 @@ NEW_NAMES = {
     "checkpoint.resume_history": "checkpoint.resume_timeline",
 }
 """Old key -> the key that has its meaning."""
-RETIRED: dict[str, str] = {}
+RETIRED = {
+    "checkpoint.keep_model": "every training keeps its model",
+}
 """Key of a setting that is gone -> why nobody needs it. Stored configs and remembered commands still have it."""
 
 

@@ -212,7 +212,7 @@ def averagings(config: RunConfig, steps: float, kept: Collection[str] = ()) -> I
     yield config
     for interval, bits in sorted(choices - {(own.interval, own.bits)}):
         saved = config.checkpoint
-        if (saved.url or saved.keep_model) and "checkpoint.interval" not in kept:  # a checkpoint ends a round
+        if "checkpoint.interval" not in kept:  # a checkpoint ends a round
             saved = replace(saved, interval=-(-saved.interval // interval) * interval)
         yield replace(config, averaging=replace(own, interval=interval, bits=bits), checkpoint=saved)
 

@@ -14,7 +14,6 @@ from orchestrator.output.standard_streams import others_write_to, write_in_backg
 from orchestrator.reference.local_steps import run_local_steps
 from orchestrator.reference.routes import RoundRoutes, recorded_routes, recorded_steering, regular_routes
 from orchestrator.reference.training import ReferenceStep, Steered, run_reference
-from orchestrator.run.checkpoints.final_checkpoint import say_model
 from orchestrator.run.ending.errors import StopRequestedError
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
@@ -68,7 +67,6 @@ def run_reference_command(
         outcome = _train(config, rounds, telemetry, steering)
     complete = show_report(telemetry, folder, console)
     show_scores(config, folder, console)
-    say_model(console, "The model was not kept. To keep one, train with `tessera simulate checkpoint.keep_model=true`.")
     return int(not complete) if outcome == "finished" else 130
 
 

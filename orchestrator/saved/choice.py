@@ -10,7 +10,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 
 MODELS = "models"
-"""This folder in `telemetry.output` has one store for each training run with `checkpoint.keep_model`."""
+"""This folder in `telemetry.output` has one store for each training run without `checkpoint.url`."""
 
 
 def choose_checkpoint(

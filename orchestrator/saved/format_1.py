@@ -6,11 +6,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from checkpoint.catalog import checkpoint_ids
-from checkpoint.format.errors import CheckpointError
-from checkpoint.load import load_manifest
 from checkpoint.storage.atomic_file import atomic_write
-from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY, DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
@@ -24,20 +20,6 @@ from orchestrator.data.tokens.tokenizer import Tokenizer
 
 _computed: dict[tuple[str, str], str] = {}
 """Today's hashes of corpus and tokenizer -> the old one, which costs a pass over the corpus."""
-
-
-def resumes_format_1(config: RunConfig) -> bool:
-    """Whether the checkpoint that a run would resume from has format 1. Why one cannot be read is said later."""
-    settings = config.checkpoint
-    try:
-        store = Store.open(settings.resume)
-        for id in checkpoint_ids(store):
-            is_wanted = settings.resume_commit in (None, id.commit) and settings.resume_timeline in (None, id.timeline)
-            if is_wanted and store.exists(id.manifest):
-                return load_manifest(store, id).version == 1
-    except CheckpointError:
-        return False
-    return False
 
 
 def has_fingerprint(data: DataConfig, seq_len: int, fingerprint: str) -> bool:

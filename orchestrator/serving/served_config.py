@@ -25,7 +25,7 @@ from sharding.inspection.settings import with_installed_transformers
 from sharding.pretrained.adapters import is_adapter_source
 from sharding.pretrained.hub import CONFIG, hub_name_in
 
-NO_TRAINING = ("serve.only=true", "checkpoint.url=", "checkpoint.keep_model=false", "train.on_stage_lost=wait")
+NO_TRAINING = ("serve.only=true", "checkpoint.url=", "train.on_stage_lost=wait")
 NO_DATA = (f"data.source={NO_CORPUS}", "data.mix=[]", "codec.name=dense", "codec.overrides=[]")
 """Settings that turn the data and the codec off, so that the training run's config file can be used as it is."""
 TOKENIZER = ("tokenizer", "tokenizer_revision", "tokenizer_hash", "vocab_size", "num_ids", "fingerprint")
@@ -44,10 +44,12 @@ def is_model(source: str) -> bool:
 
 
 SOURCE_SETTINGS = (
-    *("checkpoint.url", "checkpoint.resume", "checkpoint.resume_commit", "checkpoint.keep_model"),
+    *("checkpoint.url", "checkpoint.resume", "checkpoint.resume_commit"),
     *("model.pretrained", "mesh.invitation_dir"),
 )
 """They say what is served, so they are read before the config is loaded."""
+OF_A_TRAINING = {"data.source", "data.mix", "train.steps", "train.epochs", "optimizer.lr"}
+"""A config with one of these is meant to serve what it has trained, and not the model that it has begun with."""
 
 
 def served_config(
@@ -108,7 +110,7 @@ def served_config(
 def _named_source(given: Given) -> str:
     """Return what the settings of a training run make, and only without that what they begin with. Raises
     ConfigError."""
-    if given.get("checkpoint.keep_model") and not given.get("checkpoint.url"):
+    if given.keys() & OF_A_TRAINING and not given.get("checkpoint.url"):
         raise ConfigError("Name what to serve: the run's output folder, or the one that it printed after `Model:`.")
     for key in ("checkpoint.url", "checkpoint.resume", "model.pretrained"):
         if given.get(key):

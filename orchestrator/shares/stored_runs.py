@@ -20,13 +20,14 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import config_hash, from_yaml
-from orchestrator.export.places import REPORT, nearby
+from orchestrator.export.places import REPORT
 from orchestrator.ledger.cuts import CUTS
 from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.ledger_file import NAME, Ledger
 from orchestrator.ledger.parts import merged
 from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.output.files import Journal, placed_lines
+from orchestrator.saved.places import nearby
 from orchestrator.telemetry.report_folders import REBUILT
 from orchestrator.verification.served_tokens import LEDGERS
 

@@ -100,7 +100,7 @@ def test_a_stopped_run_is_continued_by_the_same_call_and_exported():
         if step.number == 3:
             raise StopRun
 
-    kept = {"checkpoint.keep_model": True}
+    kept = {"checkpoint.url": "kept"}
     first = simulate(TINY, kept, callbacks=stop)
     second = simulate(TINY, kept)
     assert (first.outcome, second.outcome) == ("stopped", "finished") and second.steps[0].number > 3

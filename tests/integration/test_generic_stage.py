@@ -76,7 +76,7 @@ def test_conversations_are_packed_where_the_layers_allow_it_and_else_trimmed(fam
 
 def test_a_club_goes_on_from_its_sealed_checkpoint_after_a_power_cut():
     model_folder(write_model("gpt2"))
-    kept = ("checkpoint.keep_model=true", "train.on_stage_lost=rollback", "train.local_snapshot_interval=0")
+    kept = ("train.on_stage_lost=rollback", "train.local_snapshot_interval=0")
     config, club = resolved(*FACTS, *kept), club_spec(2, 4)
     spec = replace(spec_of(config), run_id=club.run_id, mesh=club.mesh, checkpoint=replace(club.checkpoint, interval=2))
     spec = replace(spec, layout=replace(spec.layout, max_model_share=0.7))

@@ -120,9 +120,7 @@ def test_scores_are_exact_where_rounds_of_local_steps_are_rounded():
 
 def test_a_club_has_the_scores_in_its_sealed_checkpoint_after_a_power_cut():
     config, club = (
-        resolved(
-            DPO, *LORA, "checkpoint.keep_model=true", "train.on_stage_lost=rollback", "train.local_snapshot_interval=0"
-        ),
+        resolved(DPO, *LORA, "train.on_stage_lost=rollback", "train.local_snapshot_interval=0"),
         club_spec(2, 4),
     )
     spec = replace(spec_of(config), run_id=club.run_id, mesh=club.mesh, checkpoint=replace(club.checkpoint, interval=5))

@@ -139,7 +139,7 @@ def test_the_drift_is_the_divergence_that_peft_gives():
 
 
 def test_a_club_stops_when_the_rows_are_learned_and_every_member_finds_the_same_scores():
-    config = resolved(*LESSON, *FAST, "checkpoint.keep_model=true", "train.on_stage_lost=rollback", "train.steps=30")
+    config = resolved(*LESSON, *FAST, "train.on_stage_lost=rollback", "train.steps=30")
     before = in_one_process(replace(config, train=replace(config.train, steps=4)))
     goal = (before[2].set_losses[0] + before[4].set_losses[0]) / 2
     config, club = replace(config, train=replace(config.train, learned_loss=goal)), club_spec(2, 4)

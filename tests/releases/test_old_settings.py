@@ -12,19 +12,17 @@ from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.loading import as_dict, load
 from orchestrator.config.old_settings import renamed_arguments
 from orchestrator.config.run_config import ConfigError
-from orchestrator.migrations.setting_names import NEW_NAMES
-from orchestrator.migrations.stored_settings import omitted
+from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 from orchestrator.run.participants.run_settings import flat
 from tests.releases.conftest import only
 
 
-def test_all_settings_of_a_release_load_with_their_values_and_defaults(release: Path) -> None:
+def test_all_settings_of_a_release_load_with_their_values(release: Path) -> None:
     then = dict(flat(yaml.safe_load((release / "defaults.yaml").read_text())))
     loaded = dict(flat(as_dict(load("defaults.yaml"))))
-    for key, value in then.items():
-        new = NEW_NAMES.get(key, key)
-        assert loaded[new] == (None if value == -1 and key.startswith("checkpoint.") else value), key
-        assert loaded[new] == omitted().get(new, loaded[new]) or key == "mesh.host", "tickets leave defaults out"
+    for key in then.keys() - RETIRED.keys():
+        value = None if then[key] == -1 and key.startswith("checkpoint.") else then[key]
+        assert loaded[NEW_NAMES.get(key, key)] == value, key
 
 
 @only("0275dc1")
@@ -42,7 +40,7 @@ def test_one_warning_has_all_new_names_and_the_codec(release: Path, capsys) -> N
 def test_a_checkpoint_of_format_1_means_dense_also_with_new_names(release: Path, capsys) -> None:
     assert main(["simulate", "--dry-run", "mesh.profile=wan", "checkpoint.resume=checkpoints"]) == 0
     out, err = capsys.readouterr()
-    assert yaml.safe_load(out)["codec"]["name"] == "dense" and "checkpoint of format 1" in err
+    assert yaml.safe_load(out)["codec"]["name"] == "dense" and not err
     assert main(["simulate", "--dry-run", "mesh.profile=wan", "checkpoint.resume=elsewhere"]) == 0
     out, err = capsys.readouterr()
     assert yaml.safe_load(out)["codec"]["name"] == "quantized" and not err

@@ -36,6 +36,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.versions import VERSION
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.ledger_file import read_ledger
+from orchestrator.migrations.setting_names import RETIRED
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
@@ -221,7 +222,7 @@ def test_a_report_has_all_fields_of_the_release(release: Path) -> None:
     Report("fixture", config=as_dict(load("run.yaml"))).write(release)
     now = json.loads((release / "report.json").read_text())
     for part in ("config", "versions"):
-        assert dict(flat(then[part])).keys() <= dict(flat(now[part])).keys()
+        assert dict(flat(then[part])).keys() - RETIRED.keys() <= dict(flat(now[part])).keys()
     assert then.keys() <= now.keys() and then["totals"].keys() <= now["totals"].keys()
 
 

@@ -46,7 +46,7 @@ class NodeRun:
         self._address = cluster.address
         self._is_job = project is not None
         self._log = output.parent / "train.log"
-        where = [f"telemetry.output={output}", f"run_id={RUN}", "checkpoint.keep_model=true"]
+        where = [f"telemetry.output={output}", f"run_id={RUN}"]
         command = [sys.executable, "-m", "orchestrator", "train", *TRAINING, *PACE, *where, *settings]
         if project is None:
             command.append(f"ray.address={cluster.address}")

@@ -75,7 +75,7 @@ def test_a_run_with_a_guest_is_stopped_at_its_last_commit_and_continued_by_the_s
     cluster: Cluster, tmp_path: Path
 ) -> None:
     same = [*EXACT, "layout.stages=2", "layout.replicas=1", "train.validate_every=0"]
-    saving = ["checkpoint.keep_model=true", "checkpoint.interval=10", "checkpoint.keep_last=1000"]
+    saving = ["checkpoint.interval=10", "checkpoint.keep_last=1000"]
     settings = [*same, *saving, "train.steps=100000", "emulate.allow=true", "emulate.tokens_per_s=1000"]
 
     def tessera(*arguments: str) -> str:

@@ -92,7 +92,7 @@ def kept_url(folder: Path) -> str:
 
 def with_own_store(config: RunConfig, folder: Path) -> RunConfig:
     """Return the host's config with checkpoints on the members' disks, unless it names a store."""
-    settings = replace(config.checkpoint, keep_model=False)
+    settings = config.checkpoint
     if not settings.url:
         settings = replace(settings, url=kept_url(folder), keepers=settings.keepers or KEEPERS)
     return replace(config, checkpoint=settings)

@@ -403,8 +403,6 @@ class OpenForecasts(LayoutForecasts):
     def _saved_bytes(self, layers: Sequence[int]) -> float:
         """Return a step's share of a checkpoint. The store is taken to be outside the lab."""
         checkpoint = self._config.checkpoint
-        if not (checkpoint.interval and (checkpoint.url or checkpoint.keep_model)):
-            return 0.0
         values = 0
         for stage in stages_of(layers):
             values += common_values(self.costs.model, stage, self._config.averaging)

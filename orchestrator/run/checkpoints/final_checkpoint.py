@@ -1,4 +1,4 @@
-"""The last lines of a run: where its model is and of which step, or that it was not kept and how to keep it."""
+"""The last lines of a run: where its model is, of which step, and how to continue."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ def show_checkpoint(
     last_commit: int = 0,
     continues: bool = False,
     is_remote: bool = False,
+    begins_anew: bool = False,
 ) -> bool:
     """Print where the run's model is, or why it is not kept; return whether the run ends with the checkpoint it should.
 
@@ -48,6 +49,7 @@ def show_checkpoint(
         last_commit: the newest one that is known.
         continues: the run goes on without this command.
         is_remote: this may be another machine than those of the run, and lack its folders.
+        begins_anew: as for `with_store`.
     """
     events = list(events)
     url = config.checkpoint.url
@@ -88,13 +90,13 @@ def show_checkpoint(
     elif is_remote and (path := local_path(url)) is not None and not Path(path).exists():
         say_model(console, f"The model is in {url} on the run's machines. `tessera checkpoints` lists it there.")
     else:
-        say_model(console, f"The model was not kept: {url} has no checkpoint of this run{_because(problem)}.")
+        say_model(console, f"{url} has no checkpoint of this run{_because(problem)}.")
     kept = last.id.commit if last is not None else 0
     if not (continues or finished) and config.site.manages and kept < config.total_steps:
         if kept < commit and (last is not None or not is_remote):
             say_model(console, f"Steps {kept + 1} to {commit} are lost{_because(problem)}.")
         if last is not None:
-            say_model(console, _how_to_continue(config, url))
+            say_model(console, _how_to_continue(config, url, begins_anew=begins_anew))
     return True
 
 
@@ -164,20 +166,12 @@ def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
         known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
         there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"
         return f"The model is not kept on this machine. The run's owner {there}."
-    how = "checkpoint.keep_model=true, or checkpoint.url to a folder"
-    if not config.site.starts_all:
-        how = "checkpoint.url to a bucket or a folder that all machines share"
-    return f"The model {tense} kept. To keep it, set {how}."
+    return f"The model {tense} kept. To keep it, set checkpoint.url to a bucket or a folder that all machines share."
 
 
-def _how_to_continue(config: RunConfig, url: str) -> str:
-    settings = config.checkpoint
-    takes_newest = settings.resume == settings.url and settings.resume_commit is None and not settings.skip_steps
-    has_moved_on = url == settings.url != settings.resume  # from the store that it has resumed from to its own
-    if config.site.starts_all and (settings.keep_model or not settings.resume or takes_newest or has_moved_on):
+def _how_to_continue(config: RunConfig, url: str, *, begins_anew: bool) -> str:
+    if config.site.starts_all and not (begins_anew and config.checkpoint.is_own_folder):
         return "The same command continues the training."
-    if config.site.starts_all and settings.resume == settings.url:  # a participant's config always names a commit
-        return "The same command continues the training, if it has no checkpoint.resume_commit or skip_steps."
     return f"To continue the training, set checkpoint.resume={url}."
 
 

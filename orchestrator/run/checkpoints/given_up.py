@@ -1,17 +1,18 @@
-"""Warns a run that goes back of the steps and samples that it gives up, and says how to keep them."""
+"""A command that goes back or skips: what it gives up, how to keep that, and whether it has done so before."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
 
-from actors.run_events.resuming import SamplesSkippedAgain, StepsGivenUp
+from actors.run_events.resuming import StepsGivenUp
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
+from orchestrator.run.checkpoints.own_training import is_same_training
 from orchestrator.saved.changed_settings import saved_settings
 
 
@@ -49,11 +50,21 @@ def given_up(config: RunConfig, asked: CheckpointConfig) -> list[StepsGivenUp]:
     return warnings
 
 
-def repeated_skip(manifest: Manifest, settings: CheckpointConfig) -> SamplesSkippedAgain | None:
-    """Return a warning if the run that has written a checkpoint had `checkpoint.skip_steps` too."""
-    if not saved_settings(manifest).get("checkpoint", {}).get("skip_steps"):
-        return None
-    return SamplesSkippedAgain(manifest.id.commit, settings.skip_steps)
+def choice_of(settings: CheckpointConfig) -> str:
+    """Return how a command goes back or skips; empty if it does neither."""
+    return arguments({name: getattr(settings, name) for name in without_choice(settings)})
+
+
+def follows_choice(manifest: Manifest, config: RunConfig) -> bool:
+    """Whether an earlier start of this command has written a checkpoint, after it has gone back or skipped."""
+    settings = config.checkpoint
+    saved = saved_settings(manifest).get("checkpoint", {})
+    if choice := saved.get("applied_choice"):
+        is_same = choice == settings.applied_choice
+    else:  # up to 0.12.0, only a skip has left a trace
+        is_same = bool(settings.skip_steps) and saved.get("skip_steps") == settings.skip_steps
+        is_same &= settings.resume_commit in (None, saved.get("resume_commit"))
+    return is_same and settings.resume == settings.url and is_same_training(manifest, config, but=("train.steps",))
 
 
 def without_choice(settings: CheckpointConfig) -> dict[str, object]:

@@ -31,6 +31,7 @@ from checkpoint.storage.store import Store
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
+from orchestrator.data.fingerprint import has_same_documents
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.steered import sources_of
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
@@ -39,7 +40,7 @@ from orchestrator.run.checkpoints.calibration import saved_run, with_calibration
 from orchestrator.run.checkpoints.carried_over import resumed_losses, with_earlier_holdout, with_earlier_validation
 from orchestrator.run.checkpoints.earlier_checkpoints import with_earlier_checkpoints
 from orchestrator.run.checkpoints.founder_disks import stored_steps
-from orchestrator.run.checkpoints.given_up import given_up, repeated_skip
+from orchestrator.run.checkpoints.given_up import follows_choice, given_up
 from orchestrator.run.checkpoints.held_out import about_validation, held_out_after
 from orchestrator.run.checkpoints.own_training import differences, is_same_training
 from orchestrator.run.checkpoints.progress import Progress
@@ -140,11 +141,17 @@ def _goes_on_from_disks(config: RunConfig, claim: RunClaim, report_event: Callab
     manifest, _ = _chosen(config, frozenset())
     if stored.commit <= manifest.id.commit or settings.resume_commit is not None:
         return False
-    is_same_command = settings.resume == settings.url and not settings.skip_steps and not differences(manifest, config)
+    is_same_command = settings.resume == settings.url and not (
+        _steps_to_skip(manifest, config) or differences(manifest, config)
+    )
     if stored.is_whole and is_same_command:
         return True
     report_event(StepsNotSaved(manifest.id.commit + 1, stored.commit))
     return False
+
+
+def _steps_to_skip(manifest: Manifest, config: RunConfig) -> int:
+    return 0 if follows_choice(manifest, config) else config.checkpoint.skip_steps
 
 
 def check_choice(settings: CheckpointConfig) -> None:
@@ -198,6 +205,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     changes = list(changed_settings(manifest, config))
     held_out = held_out_after(manifest, config)
     if not has_same_training_samples(manifest, config):  # that is the last change
+        _check_named(manifest, config)
         changes[-1] = dataclasses.replace(
             changes[-1], meaning=f"{changes[-1].meaning}; {about_validation(manifest, config, held_out)}"
         )
@@ -214,11 +222,9 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         total = config.codec_steps.total(history.values.get(LAST_STEP, config.train.steps))
         report_event(SettingsSteered(manifest.id.commit, described(history.values | mix), total))
     steered = config.steering.configured.with_values(history.values).train
-    left_out = settings.skip_steps * samples_per_step(vars(steered))
+    left_out = _steps_to_skip(manifest, config) * samples_per_step(vars(steered))
     if left_out:
         report_event(SamplesSkipped(first, left_out))
-        if (warning := repeated_skip(manifest, settings)) is not None:
-            report_event(warning)
     settings = dataclasses.replace(
         settings,
         resume_timeline=manifest.id.timeline,
@@ -236,6 +242,16 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     if config.site.trains and (threshold := threshold_change(manifest, config.checkpoint)) is not None:
         report_event(threshold)
     return config
+
+
+def _check_named(manifest: Manifest, config: RunConfig) -> None:
+    """Raise ConfigError for other documents that the user has not asked for: the files may only have the same name."""
+    before = str(manifest.data_position.get("fingerprint"))
+    if config.checkpoint.keeps_data and not has_same_documents(before, config.data.fingerprint):
+        raise ConfigError(
+            f"checkpoint.resume: {config.data.named} is not the data that the checkpoint was trained on. Name the data "
+            "to go on with: the same in another place, or these as they are now."
+        )
 
 
 def _check_not_ended(config: RunConfig, manifest: Manifest, updates: int, last_step: int) -> None:

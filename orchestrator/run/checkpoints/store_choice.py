@@ -24,12 +24,13 @@ from orchestrator.ledger.genesis import settings_hash
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.migrations.stored_settings import as_hashed
 from orchestrator.run.checkpoints.calibration import saved_run
-from orchestrator.run.checkpoints.given_up import arguments, without_choice
+from orchestrator.run.checkpoints.given_up import arguments, choice_of, follows_choice, without_choice
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
 from orchestrator.run.slurm.job import restart_count
 from orchestrator.saved.changed_settings import saved_settings
 from orchestrator.saved.choice import MODELS
+from orchestrator.saved.places import remember_places
 from sharding.plan.steering import LAST_STEP, History
 
 HASH_DIGITS = 8
@@ -37,27 +38,52 @@ MAX_NAMED = 3
 """A message names this many unfinished trainings, and this many settings of each."""
 
 
-def with_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
+def with_store(config: RunConfig, say: Callable[[str], None], *, begins_anew: bool = False) -> RunConfig:
     """Return the config with its store, and with `checkpoint.resume` if it continues the training in there.
 
-    `checkpoint.keep_model` stays set only if the folder is chosen here. The config has its data fingerprint.
+    Args:
+        config: with its data fingerprint.
+        say: called with each sentence for the user.
+        begins_anew: without `checkpoint.url`, take a new folder. A test must not depend on earlier ones.
+
     Raises ConfigError if the folder for models cannot be read, or if a run on another machine saves to the store.
     """
     # A config from a checkpoint has these of its own launch.
-    config = with_one_spelling(_with(config, copies="", applied_choice=_choice(config.checkpoint)))
+    config = _with(config, copies="", is_own_folder=False, applied_choice=choice_of(config.checkpoint))
+    config = with_one_spelling(config)
+    if config.site.trains and config.site.chooses_start:
+        remember_places(config)
     settings = config.checkpoint
     if not config.site.starts_all:  # sites share no folder, and all begin with one checkpoint
-        if settings.keep_model and not settings.url and config.site.manages:
+        if not settings.url and config.site.manages and config.site.trains and not config.mesh.hosted:
             say("This run does not keep its model: sites share no folder. Set checkpoint.url to a bucket at all sites.")
-        return _with(config, keep_model=False)
+        return _with_common_store(config, say) if settings.url and config.site.chooses_start else config
     if settings.url:
-        return _with_named_store(_with(config, keep_model=False), say)
-    if not settings.keep_model:
+        return _with_named_store(config, say)
+    if not config.site.trains:
         return config
+    config = _with(config, is_own_folder=True)
+    models = Path(config.telemetry.output) / MODELS
     try:
-        return _with_own_folder(config, say)
-    except CheckpointError as error:
-        raise ConfigError(f"Cannot keep the model: {error} Choose another folder with telemetry.output.") from None
+        with contextlib.suppress(FileNotFoundError):
+            models.stat()
+        if begins_anew:
+            return _with(config, url=_unused(models, _folder_name(config)))
+        return _with_own_folder(config, models, say)
+    except (CheckpointError, OSError) as error:
+        why = str(getattr(error, "strerror", None) or error).rstrip(".")
+        raise ConfigError(
+            f"Cannot keep the model in {models}: {why}. Choose another folder with telemetry.output."
+        ) from None
+
+
+def _with_common_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
+    """Let one of several sites continue what an earlier start of its command has saved."""
+    settings = config.checkpoint
+    if not settings.resume:
+        return _with(config, resume=settings.url) if config.ray.address == SLURM and restart_count() > 0 else config
+    # Whether it skips depends on the checkpoint: a site that rejoins the others starts as they have.
+    return _with(config, resume_commit=None, resume_timeline=None) if _was_applied(config, say) else config
 
 
 def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
@@ -68,11 +94,7 @@ def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfi
         may_continue = not settings.skip_steps and _is_unfinished(settings.url, config)
         may_continue = may_continue or _is_of_this_job(settings.url, config)
         return _with(config, resume=settings.url) if may_continue else config
-    if settings.resume == settings.url and (applied := _with_choice_applied(config)) is not None:
-        say(
-            f"This command has gone back or skipped steps before, so it continues from step {applied.id.commit}. "
-            "To do that again, name another checkpoint or number of steps."
-        )
+    if _was_applied(config, say):
         return _continuing(config, settings.url)
     if settings.resume == settings.url or not config.site.trains or (own := own_checkpoint(config)) is None:
         return config
@@ -83,9 +105,8 @@ def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfi
     return _continuing(config, settings.url)
 
 
-def _with_own_folder(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
+def _with_own_folder(config: RunConfig, models: Path, say: Callable[[str], None]) -> RunConfig:
     """Take the first folder of these settings that has their unfinished training; else the first free one."""
-    models = Path(config.telemetry.output) / MODELS
     name = _folder_name(_with(config, resume=canonical_url(config.checkpoint.resume)))
     for url in map(str, sorted(models.glob("*/"))):
         if _is_of_this_job(url, config) and not why_in_use(Store.open(url), config, say):
@@ -105,8 +126,12 @@ def _with_own_folder(config: RunConfig, say: Callable[[str], None]) -> RunConfig
     if config.site.trains:
         for line in _other_trainings(models, config):
             say(line)
-    unused = (models / (name if number == 1 else f"{name}-{number}") for number in itertools.count(1))
-    return _with(config, url=free or str(next(path for path in unused if not path.exists())))
+    return _with(config, url=free or _unused(models, name))
+
+
+def _unused(models: Path, name: str) -> str:
+    paths = (models / (name if number == 1 else f"{name}-{number}") for number in itertools.count(1))
+    return str(next(path for path in paths if not path.exists()))
 
 
 def _numbered(models: Path, name: str) -> list[str]:
@@ -142,21 +167,22 @@ def _about_other_training(manifest: Manifest, url: str, config: RunConfig) -> st
     )
 
 
-def _choice(settings: CheckpointConfig) -> str:
-    """Return how a command goes back or skips; empty if it does neither."""
-    return arguments({name: getattr(settings, name) for name in without_choice(settings)})
-
-
-def _with_choice_applied(config: RunConfig) -> Manifest | None:
-    """Return the store's newest checkpoint, if this command has written it after going back or skipping."""
-    if not (choice := config.checkpoint.applied_choice):
-        return None
+def _was_applied(config: RunConfig, say: Callable[[str], None]) -> bool:
+    """Whether this command has written the store's newest checkpoint after going back or skipping. It says so."""
+    settings = config.checkpoint
+    if not settings.applied_choice or settings.resume != settings.url:
+        return False
     try:
-        newest, _ = newest_good(Store.open(config.checkpoint.url))
+        newest, _ = newest_good(Store.open(settings.url))
     except ValueError:  # choosing the checkpoint says what is wrong
-        return None
-    is_applied = saved_settings(newest).get("checkpoint", {}).get("applied_choice") == choice
-    return newest if is_applied and is_same_training(newest, config) else None
+        return False
+    if not follows_choice(newest, config):
+        return False
+    say(
+        f"This command has gone back or skipped steps before, so it continues from step {newest.id.commit}. "
+        "To do that again, name another checkpoint or number of steps."
+    )
+    return True
 
 
 def _continuing(config: RunConfig, url: str) -> RunConfig:

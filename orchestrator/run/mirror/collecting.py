@@ -79,7 +79,7 @@ def collect_before_start(config: RunConfig, notify: Callable[[str], None]) -> st
     ConfigError.
     """
     rules = config.checkpoint
-    saves_to_folder = bool(own_folder(config)) if rules.url else rules.keep_model
+    saves_to_folder = not rules.url or bool(own_folder(config))
     if not (saves_to_folder and may_keep_on_nodes(config) and config.site.trains):
         return ""
     try:

@@ -38,7 +38,7 @@ def store_settings(settings: CheckpointConfig, say: Callable[[str], object]) -> 
         why = "it has checkpoints that are not sealed" if plain_checkpoints(settings.url) else ""
     except StoreError as error:
         why = str(error).rstrip(".")
-    if why or settings.keep_model:
+    if why or settings.is_own_folder:
         why = why or "it is a folder of this machine. For a run that outlives its founders, set checkpoint.url"
         say(f"The ticket does not name the store, so its guest writes no checkpoints: {why}.")
         return found

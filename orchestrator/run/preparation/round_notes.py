@@ -25,8 +25,7 @@ def round_notes(config: RunConfig) -> list[str]:
             "layout.reserved_stages, consensus.liars=0, and no preference pairs."
         )
     ends = {"train.validate_every": every} if every >= RARE_ROUNDS * interval else {}
-    if config.checkpoint.url or config.checkpoint.keep_model:
-        ends["checkpoint.interval"] = config.checkpoint.interval
+    ends["checkpoint.interval"] = config.checkpoint.interval
     growth = config.averaging.growth
     longest = min(interval, 1 + int(growth * (config.train.steps - 1))) if growth else interval
     if longest < interval:

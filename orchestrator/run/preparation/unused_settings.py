@@ -208,13 +208,7 @@ def _averaging(config: RunConfig) -> Notes:
 def _checkpoint(config: RunConfig) -> Notes:
     store = config.checkpoint
     is_club = config.mesh.hosted
-    if not (store.url or store.keep_model or is_club):
-        reason = "the run writes no checkpoints without checkpoint.url or checkpoint.keep_model"
-        keys = ["checkpoint.keep_last", "checkpoint.keep_every_n", "checkpoint.keep_hours", "train.keep_best"]
-        if not config.averaging.has_local_steps:  # it also ends rounds
-            keys.append("checkpoint.interval")
-        yield from _unused(config, reason, *keys, "telemetry.prompts")
-    elif not store.keep_every_n:
+    if not store.keep_every_n:
         yield from _unused(config, "it is for those that checkpoint.keep_every_n keeps", "checkpoint.keep_hours")
     elif (every := math.lcm(store.keep_every_n, store.interval)) not in (store.keep_every_n, store.interval):
         reason = f"only multiples of checkpoint.interval={store.interval} are written"

@@ -65,7 +65,7 @@ def run(config: RunConfig, command_line: str, console: Console, watch: Watch, se
     check_settings(config)
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     news: list[RunEvent] = []
-    config = with_store(resolve_config(config, console, news.append), say)
+    config = with_store(resolve_config(config, console, news.append), say, begins_anew=True)
     check_faults(config)
     shared = shared_sites(sites, initial_specs(config)) if sites != () else []
     start = resolve_checkpoint(config, news.append, say=say)
@@ -84,7 +84,9 @@ def run(config: RunConfig, command_line: str, console: Console, watch: Watch, se
     is_finished = outcome == "finished"
     is_complete = show_report(telemetry, folder, console)
     last = telemetry.last_commit
-    is_kept = show_checkpoint(config, telemetry.events(), finished=is_finished, console=console, last_commit=last)
+    is_kept = show_checkpoint(
+        config, telemetry.events(), finished=is_finished, console=console, last_commit=last, begins_anew=True
+    )
     return EXIT_CODES["failed" if is_finished and not (is_complete and is_kept) else outcome]
 
 

@@ -83,7 +83,6 @@ def test_a_part_of_the_samples_is_held_out_but_not_more_than_half(share: float) 
         (["layout.stages=9"], "layout.stages=9 is more than model.num_layers=8"),
         (["layout.stages=2", "layout.layers_per_stage=[3,6]"], "[3, 6] is 9 layers in all, but the model has 8"),
         (["train.on_stage_lost=spare"], "train.on_stage_lost=spare needs layout.spares=1 or more"),
-        (["train.on_stage_lost=rollback"], "train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url"),
         (["train.microbatch_size=3", "local.data_parallel=4"], "train.microbatch_size=3 cannot be split over"),
         (["local.offload=disk", "local.zero_stage=0"], "local.offload=disk needs local.zero_stage=1 or more"),
         (

@@ -135,7 +135,7 @@ def test_entries_and_sections_can_be_missing(file):
         (["run_id=r${train.seq_len}", "train.seq_len=auto"], "train.seq_len"),
         (["run_id=r${model.vocab_size}"], "model.vocab_size"),
         (["run_id=r${data.fingerprint}"], "data.fingerprint"),
-        (["public.page=${checkpoint.url}/page", "checkpoint.keep_model=true"], "checkpoint.url"),
+        (["public.page=${checkpoint.url}/page"], "checkpoint.url"),
     ],
 )
 def test_a_reference_to_what_the_start_decides_is_refused(arguments, late):

@@ -27,6 +27,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointNotWritten
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.retry import RetryPolicy
+from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run import driver, site_ending
@@ -38,6 +39,7 @@ from orchestrator.run.participants.launcher import check_unused
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks import recorder
 from orchestrator.telemetry.telemetry import Telemetry
+from tests.checkpoint.support.small_checkpoint import save
 
 PORT_TAKEN = ray.exceptions.RayTaskError(
     "listen",
@@ -107,7 +109,17 @@ class Scene:
         monkeypatch.setattr(driver, "RunMonitor", self._monitor)
 
     def _monitor(self, *_: object, **options: object) -> object:
-        return types.SimpleNamespace(wait_for_end=self.results.pop(0), has_ended=self.has_stopped, all_have_left=False)
+        result = self.results.pop(0)
+
+        def wait_for_end() -> str:
+            outcome = result()
+            config = self.launched[-1]
+            if outcome == "finished" and config.checkpoint.is_own_folder:  # as its participants would
+                last = CheckpointId(config.checkpoint.first_timeline, config.total_steps)
+                save(Store.open(config.checkpoint.url), last, run=config.run_id)
+            return outcome
+
+        return types.SimpleNamespace(wait_for_end=wait_for_end, has_ended=self.has_stopped, all_have_left=False)
 
     def _launch(self, config: RunConfig, report: object, show_phase: object, started: list[Any], *_, **__) -> None:
         self.launched.append(config)
@@ -222,9 +234,9 @@ def test_a_second_ctrl_c_skips_the_last_checkpoint_and_says_what_is_lost(scene: 
     screen = io.StringIO()
     scene.results, scene.has_stopped = [raises(KeyboardInterrupt())], raises(KeyboardInterrupt())
     scene.console = Console(file=screen)
-    assert scene.run("checkpoint.keep_model=true")[0] == 130
+    assert scene.run()[0] == 130
     assert "Ctrl+C skips it.\nThe last checkpoint is skipped.\n" in screen.getvalue()
-    assert screen.getvalue().splitlines()[-1].startswith("The model was not kept: ")
+    assert screen.getvalue().splitlines()[-1].endswith("has no checkpoint of this run.")
 
 
 def test_the_report_names_an_error_that_the_driver_does_not_expect(scene: Scene) -> None:
@@ -407,7 +419,7 @@ def test_an_invited_run_that_has_finished_is_refused_and_keeps_its_report(scene:
 
 def test_a_report_folder_that_cannot_be_written_is_refused_before_anything_starts(scene: Scene, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match=r"^Cannot write the report to .*: Not a directory\. Choose another folder"):
+    with pytest.raises(ConfigError, match=r"^Cannot keep the model in .*: Not a directory\. Choose another folder"):
         scene.run(f"telemetry.output={tmp_path / 'file'}")
     assert not scene.launched
 

@@ -56,7 +56,7 @@ def test_the_reference_trains_a_bf16_model_with_adamw(tmp_path):
 
 
 def test_regular_rounds_end_at_checkpoints_as_those_of_a_mesh():
-    config = load(None, [*LOCAL, "train.steps=8", "checkpoint.keep_model=true", "checkpoint.interval=4"])
+    config = load(None, [*LOCAL, "train.steps=8", "checkpoint.interval=4"])
     assert [len(one.steps) for one in regular_routes(config)] == [2, 2, 2, 2]
 
 

@@ -21,7 +21,7 @@ from checkpoint.format.slices import TensorSlice
 from checkpoint.part_writer import WriteSizes
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part
-from orchestrator.config.loading import as_yaml, command_defaults, load
+from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.local.active_runs import ActiveRun
@@ -45,7 +45,7 @@ class Scene:
         self.said = []
 
     def config(self, *settings):
-        return load(None, ["run_id=next", f"telemetry.output={self.output}", "checkpoint.keep_model=true", *settings])
+        return load(None, ["run_id=next", f"telemetry.output={self.output}", *settings])
 
     def save(self, *commits, run="first", timeline=0, created=1):
         folders = []
@@ -215,15 +215,6 @@ def test_a_config_that_was_taken_from_a_checkpoint_does_not_name_the_copies_of_t
     config = scene.config()
     config = replace(config, checkpoint=replace(config.checkpoint, copies="first.1"))
     assert not with_store(config, scene.said.append).checkpoint.copies
-
-
-def test_train_keeps_its_model_unless_it_is_told_not_to():
-    def keeps(command, *settings):
-        defaults = command_defaults(command, [setting.partition("=")[0] for setting in settings])
-        return load(None, settings, defaults=defaults).checkpoint.keep_model
-
-    assert keeps("train") and keeps("train", "train.on_stage_lost=rollback")
-    assert not keeps("train", "checkpoint.keep_model=false") and not keeps("simulate")
 
 
 def test_after_a_lost_head_a_command_would_attach_to_its_newest_run(tmp_path, monkeypatch):

@@ -331,7 +331,7 @@ def test_a_job_keeps_its_model_and_is_not_requeued_without_a_signal(slurm, monke
     monkeypatch.setattr(runs, "run", lambda command, config, *_: configs.append(config) or code)
     slurm.shows(RUNNING)
     assert main(["slurm", "train", "train.steps=3"]) == expected
-    assert configs[0].checkpoint.keep_model and configs[0].ray.address == "slurm" and not slurm.has_requeued
+    assert configs[0].ray.address == "slurm" and not slurm.has_requeued
 
 
 def test_a_job_that_is_preempted_before_it_trains_is_requeued(slurm, monkeypatch):

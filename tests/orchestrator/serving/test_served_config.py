@@ -100,7 +100,7 @@ def test_adapters_are_served_with_their_base_and_a_full_fine_tuning_without_it(c
     [
         (["serve"], "Name what to serve"),
         (["serve", "layout.stages=2"], "Name what to serve"),
-        (["serve", "model.pretrained=a/b", "checkpoint.keep_model=true"], "Name what to serve"),
+        (["serve", "model.pretrained=a/b", "data.source=texts"], "Name what to serve"),
         (["serve", "nothing-there"], "no such folder"),
         (["simulate", "serve.only=true", "local.data_parallel=2"], "tensor_parallel"),
         (["simulate", "serve.only=true", "checkpoint.url=x"], "no checkpoints"),

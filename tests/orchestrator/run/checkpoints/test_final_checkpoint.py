@@ -83,10 +83,7 @@ def last_lines(capsys: pytest.CaptureFixture[str], *settings: str, events: Any =
     return capsys.readouterr().out.splitlines()
 
 
-def test_a_run_without_a_store_says_how_to_keep_a_model(capsys: pytest.CaptureFixture[str]) -> None:
-    how = "To keep it, set checkpoint.keep_model=true, or checkpoint.url to a folder."
-    assert last_lines(capsys, finished=True) == [f"The model was not kept. {how}"]
-    assert last_lines(capsys, continues=True) == [f"The model will not be kept. {how}"]
+def test_a_guest_says_where_the_model_is(capsys: pytest.CaptureFixture[str]) -> None:
     heard = [Event.of(CheckpointElsewhere(30), 0.0, "amber-bear")]
     assert last_lines(capsys, "mesh.joins=true", "mesh.invitation_dir=/ticket", events=heard) == [
         "The model is not kept on this machine. The run's owner has a checkpoint of step 30."
@@ -104,11 +101,11 @@ def test_a_stopped_run_says_what_is_lost_and_how_to_continue(
         "The same command continues the training.",
     ]
     resumed = ["run_id=next", f"checkpoint.url={tmp_path / 'new'}", f"checkpoint.resume={tmp_path}"]
-    assert last_lines(capsys, *resumed) == [model, f"To continue the training, set checkpoint.resume={tmp_path}."]
+    assert last_lines(capsys, *resumed) == [model, "The same command continues the training."]
     moved_on = [f"checkpoint.url={tmp_path}", f"checkpoint.resume={tmp_path / 'source'}"]
     assert last_lines(capsys, *moved_on)[-1] == "The same command continues the training."
     pinned = [f"checkpoint.url={tmp_path}", f"checkpoint.resume={tmp_path}", "checkpoint.resume_commit=10"]
-    assert last_lines(capsys, *pinned)[-1].startswith("The same command continues the training, if it has no ")
+    assert last_lines(capsys, *pinned)[-1] == "The same command continues the training."
 
 
 @pytest.mark.parametrize(("serves", "said"), [(False, "continues the training"), (True, "serves the model again")])

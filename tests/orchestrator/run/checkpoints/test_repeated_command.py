@@ -29,7 +29,6 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.ending.errors import AlreadyFinishedError
-from orchestrator.run.slurm.job_checkpoints import job_checkpoints
 from tessera import runs
 from tests.checkpoint.support.small_checkpoint import save, write
 
@@ -38,7 +37,6 @@ BASE = "run_id=job model.vocab_size=256 train.steps=100 data.fingerprint=text la
 OWN = "checkpoint.url=ck checkpoint.resume=ck"
 COPY = "checkpoint.resume=ck checkpoint.url=cp"
 ANNEAL = "checkpoint.resume=ck checkpoint.url=anneal optimizer.lr=0.0001"
-KEEP = "checkpoint.keep_model=true"
 
 
 @pytest.fixture(autouse=True)
@@ -260,7 +258,7 @@ def test_a_finished_store_is_no_result_of_other_settings():
 )
 def test_a_new_folder_for_changed_settings_names_the_unfinished_training(change, named):
     start(OWN).train(10)
-    command = f"{KEEP} 'telemetry.output=my runs' layout.replicas=1"
+    command = "'telemetry.output=my runs' layout.replicas=1"
     url = start(command).train(20).config.checkpoint.url
     changed = start(f"{command} {change}")
     assert changed.config.checkpoint.url != url
@@ -271,37 +269,37 @@ def test_a_new_folder_for_changed_settings_names_the_unfinished_training(change,
 
 
 def test_trainings_that_cannot_be_continued_are_not_named(monkeypatch):
-    start(f"{KEEP} train.steps=20").train(20)
-    start(f"{KEEP} model.num_layers=4").train(20)
-    assert "unfinished" not in start(KEEP).said
-    running = start(f"{KEEP} run_id=running optimizer.lr=0.5")
+    start("train.steps=20").train(20)
+    start("model.num_layers=4").train(20)
+    assert "unfinished" not in start("").said
+    running = start("run_id=running optimizer.lr=0.5")
     monkeypatch.setattr(store_claim, "is_under_way", lambda run: run == "running")
     with claimed_store(running.config, print):
         running.train(20)
-        assert "unfinished" not in start(KEEP).said
+        assert "unfinished" not in start("").said
 
 
 def test_a_kept_model_is_found_behind_a_deleted_one_and_by_another_spelling_of_its_source(tmp_path):
     start(OWN).train(10)
-    command = f"{KEEP} checkpoint.resume=ck"
+    command = "checkpoint.resume=ck"
     first = start(command).train(100)
     start(command).train(30)
     shutil.rmtree(first.config.checkpoint.url)
-    assert start(f"{KEEP} checkpoint.resume=file://{tmp_path}/ck/").step == 30
+    assert start(f"checkpoint.resume=file://{tmp_path}/ck/").step == 30
 
 
 def test_a_kept_model_with_shorter_rows_than_its_source_is_continued():
     start(f"{OWN} train.seq_len=64 data.fingerprint=text").train(10)
-    first = start(f"{KEEP} train.seq_len=64 checkpoint.resume=ck")
+    first = start("train.seq_len=64 checkpoint.resume=ck")
     model = dataclasses.replace(first.config.model, max_positions=128)  # as a resume from longer rows sets it
     Start(dataclasses.replace(first.config, model=model), "").train(30)
-    assert start(f"{KEEP} train.seq_len=64 checkpoint.resume=ck").step == 30
+    assert start("train.seq_len=64 checkpoint.resume=ck").step == 30
 
 
 def test_a_kept_model_that_is_damaged_is_named():
-    url = start(KEEP).train(20).config.checkpoint.url
+    url = start("").train(20).config.checkpoint.url
     (Path(url) / CheckpointId(0, 20).manifest).write_text("{}")
-    assert f"The training in {url} cannot be continued" in start(KEEP).said
+    assert f"The training in {url} cannot be continued" in start("").said
 
 
 def test_the_command_of_a_finished_run_succeeds_without_training(monkeypatch):
@@ -332,7 +330,7 @@ def start_job(monkeypatch, command, restarts):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setenv("SLURM_RESTART_COUNT", str(restarts))
     config = configured(f"ray.address=slurm {command}")
-    config = with_store(dataclasses.replace(config, checkpoint=job_checkpoints(config, print)), print)
+    config = with_store(config, print)
     return Start(resolve_checkpoint(config, lambda event: None), "")
 
 

@@ -1,4 +1,4 @@
-"""With `checkpoint.keep_model` no run overwrites the model of another, and the same command continues a stopped one."""
+"""No run overwrites the model of another, and the same command continues a stopped one."""
 
 from __future__ import annotations
 
