@@ -136,6 +136,11 @@ def _person(run: CountedRun, peer: str, payee_of: PayeeOf) -> str:
     return payee_of(run.stored.genesis.run_id, person, first) or person
 
 
+def percent_text(share: float | Fraction) -> str:
+    """Return a share as every table and page shows it. It is rounded alone, so the other rows have no effect on it."""
+    return f"{round(float(share), 8):.2%}"  # a public page stores eight decimals
+
+
 def divided(amount: Decimal, shares: Sequence[Fraction]) -> list[Decimal]:
     """Return parts with the amount's decimals that add up to it, by Hamilton's method of the largest remainder."""
     decimals = max(0, -int(amount.as_tuple().exponent))

@@ -16,15 +16,14 @@ from rich.text import Text
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.output.plain_names import spreadsheet_text, visible
 from orchestrator.shares.disputes import Dispute
-from orchestrator.shares.division import Share, divided
+from orchestrator.shares.division import Share, divided, percent_text
 from orchestrator.shares.lineage import Lineage, ranges_text
 from orchestrator.shares.period import Counted
 from orchestrator.verification.served_tokens import KeyUsage, merged_usage
 from orchestrator.verification.tables import MAX_SHOWN, keys_text, usage_table
 
-# Shares are rounded so that their digits add up to these.
 ONE = Decimal("1.000000000")
-PERCENT = Decimal("100.00")
+"""The shares of a CSV file are rounded so that their digits add up to this."""
 
 
 @dataclass(frozen=True)
@@ -127,10 +126,10 @@ class Statement:
             table.add_column(name, overflow="fold")
         for name in ("trained tokens", "served tokens", "share", "payout")[:last]:
             table.add_column(name, justify="right", no_wrap=True)
-        for one, percent, payout in zip(self.shares, self._parts(PERCENT), self._parts(self.amount), strict=True):
+        for one, payout in zip(self.shares, self._parts(self.amount), strict=True):
             key = keys_text(one.peer_ids)
-            figures = [f"{one.trained_tokens:,}", f"{one.served_tokens:,}", f"{percent}%", payout]
+            figures = [f"{one.trained_tokens:,}", f"{one.served_tokens:,}", percent_text(one.share), payout]
             table.add_row(Text(visible(one.name)), key, *figures[:last])
         paid = [] if self.amount is None else [f"{self.amount:f}"]
-        table.add_row("all", "", "", "", f"{PERCENT}%", *paid, style="bold")
+        table.add_row("all", "", "", "", percent_text(1), *paid, style="bold")
         return table
