@@ -27,6 +27,7 @@ from orchestrator.telemetry.incidents.rising_validation import RisingValidation
 from orchestrator.telemetry.incidents.waiting import awaited_members, waiting_for
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.report.run_end import RunEnd
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError, Sink
 from orchestrator.telemetry.sinks.live_page import LivePage
 from orchestrator.telemetry.sinks.page_proxy import PageProxy
@@ -58,6 +59,7 @@ class Telemetry:
         self._console: Console | None = None
         self._wandb: WandbSink | None = None
         self._finished = False
+        self._run_end = RunEnd()
         self._validation = RisingValidation()
         self.outcome_shown = False
         """Whether the progress display has printed how the run ended."""
@@ -181,6 +183,7 @@ class Telemetry:
     def restarted(self, resolved_config: Mapping[str, Any]) -> None:
         """The driver starts the run again with this config. Its steps replace those that were given up."""
         self._report.restarted(resolved_config)
+        self._run_end = RunEnd()
         self._expected = None
         self._each(lambda sink: sink.restarted() if isinstance(sink, Recorder) else None)
 
@@ -230,7 +233,7 @@ class Telemetry:
 
     def status(self, status: MeshStatus) -> None:
         """Take a snapshot of the mesh, with the events in it."""
-        status = _as_at_the_end(status)
+        status = self._run_end.corrected(status)
         if self.steering is not None and status.changes:
             status = replace(status, changes=resolved_changes(status.changes, self.steering))
         starting = ""
@@ -342,16 +345,6 @@ class Telemetry:
         if self._console is not None and not is_displayed:
             with contextlib.suppress(Exception):  # the console may be what has failed
                 self._console.print(f"! {event.sentence}", highlight=False, markup=False, soft_wrap=True)
-
-
-def _as_at_the_end(status: MeshStatus) -> MeshStatus:
-    """Everybody leaves the mesh once the run has ended. Those who were members until then have not left the run."""
-    if status.phase not in (RunPhase.FINISHED, RunPhase.STOPPED):
-        return status
-    members = {vote.name for vote in (*status.votes, *status.non_voters)}
-    stayed = {one.name for one in status.participants if one.state == "left"} & members
-    participants = tuple(replace(one, state="active") if one.name in stayed else one for one in status.participants)
-    return replace(status, participants=participants, away={})
 
 
 def _announced(page: LivePage, console: Console) -> LivePage:

@@ -13,8 +13,8 @@ from actors.run_events.membership import MemberJoined, MemberLeft
 from actors.run_events.nodes import NodeLost, RunRestarted
 from actors.run_events.participant import LeaveAnnounced, ProcessRestarted, StageRequested, StageServed
 from actors.run_events.planning import ViewChanged
-from actors.run_events.run_end import ParticipantLeft, RunFinished
-from orchestrator.telemetry.incidents.incident import Incident, about, names
+from actors.run_events.run_end import ParticipantLeft, RunFinished, RunStopping
+from orchestrator.telemetry.incidents.incident import Change, Incident, about, names
 from orchestrator.telemetry.incidents.run_history import RunHistory
 from orchestrator.telemetry.incidents.waiting import waiting_for
 
@@ -104,6 +104,8 @@ class Arrivals:
 
     def take(self, at: float, reporter: str, event: RunEvent) -> None:
         """Take an event."""
+        if isinstance(event, MemberJoined | RunRestarted):  # a report may go on after a stop
+            self._history.is_stopping = False
         match event:
             case MemberJoined(name=name, returned=returned):
                 if returned and self._has_left(name):
@@ -141,6 +143,8 @@ class Arrivals:
                     for unfinished in (self._joins.pop(name, None), self._leaves.pop(name, None)):
                         if unfinished is not None and unfinished.ended is None:
                             self._history.remove(unfinished)
+            case RunStopping():
+                self._history.is_stopping = True
             case RunFinished():
                 self._history.is_over = True
             case _:
@@ -182,8 +186,7 @@ class Arrivals:
         self._voters.add(name)
         if (join := self._joins.pop(name, None)) is not None:
             join.stage = join.stage if stage is None else stage
-            join.ended = at
-            join.is_settled = True
+            self._complete(join, at, "joined")
             self._history.joining.discard(name)
 
     def _left(self, at: float, name: str, *, certainly: bool = False) -> None:
@@ -199,9 +202,14 @@ class Arrivals:
             leave.keeps_vote = join is None and name not in self._dropped
             self._history.add(leave)
         if leave is not None and leave.ended is None:
-            leave.ended = at
-            leave.is_settled = True
+            self._complete(leave, at, "left")
             self._history.gone.add(name)
+
+    def _complete(self, incident: Planned, at: float, change: Change) -> None:
+        incident.ended = at
+        incident.is_settled = True
+        incident.after_step = self._history.steps.committed
+        incident.change = change
 
 
 def awaited(status: MeshStatus, expected: Sequence[str]) -> str:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 from actors.run_events.base import Severity
 
 MAX_NAMES = 4
 """Names that a sentence lists."""
+Change = Literal["lost", "left", "joined"]
 
 
 @dataclass
@@ -29,6 +30,10 @@ class Incident:
     """The run has ended first."""
     told: int = 0
     """0: not told; 1: told while it went on; 2: told."""
+    after_step: int | None = None
+    """The number of steps that were committed at its `time`; None if this report has no earlier step."""
+    change: Change | None = None
+    """How it has changed who takes part."""
     patience_s: ClassVar[float] = 30.0
     """An incident that lasts longer is told before it ends, too."""
 
@@ -56,6 +61,8 @@ class Incident:
             "began": self.began,
             "ended": self.ended,
             "time": self.time,
+            "after_step": self.after_step,
+            "change": self.change,
             "severity": str(self.severity),
             "participant": self.participant,
             "sentence": self.sentence,

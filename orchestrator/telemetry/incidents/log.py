@@ -22,7 +22,7 @@ from actors.run_events.driver import (
 from actors.run_events.faults import FaultInjected
 from actors.run_events.leadership import StepPaused, StepResumed
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft, PartitionDetected, PartitionHealed
-from actors.run_events.nodes import NodeLost, RunRestarted
+from actors.run_events.nodes import NodeLost, ParticipantFailed, RunRestarted
 from actors.run_events.parameters import SnapshotRestored, StateFetched
 from actors.run_events.participant import (
     LeaveAnnounced,
@@ -34,7 +34,7 @@ from actors.run_events.participant import (
     StateDropped,
 )
 from actors.run_events.planning import RollbackProposed, RolledBack, ViewChanged
-from actors.run_events.run_end import ParticipantLeft, RunFinished
+from actors.run_events.run_end import ParticipantLeft, RunFinished, RunStopping
 from actors.run_events.steering import SettingsSteered
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.incidents.arrivals import Arrivals
@@ -65,7 +65,7 @@ FOLLOWED: dict[str, type[RunEvent]] = {
         FaultInjected, LeaveAnnounced, MemberDied, MemberJoined, MemberLeft, NewcomerFailed, NewcomerStarted,
         ParticipantAnswers, ParticipantKilled, ParticipantLeft, ParticipantLost, ProcessRestarted, RollbackProposed,
         RolledBack, RunFinished, SnapshotRestored, StageRequested, StageServed, StateDropped, StateFetched, StepPaused,
-        StepResumed, ViewChanged, NodeLost, RunRestarted,
+        StepResumed, ViewChanged, NodeLost, RunRestarted, RunStopping,
     )
 }  # fmt: skip
 """Events that are parts of larger incidents, by name."""
@@ -110,6 +110,8 @@ class Notices:
             return
         text = f"a message or connection was refused: {event.detail}" if _is_refusal(event) else event.detail
         notice = Notice(at, Severity(event.severity), event.participant, at, text=text)
+        if event.name in (NodeLost.__name__, ParticipantFailed.__name__):
+            notice.change = "lost"
         self._known.pop(key, None)
         self._known[key] = notice
         if len(self._known) > MAX_KNOWN:

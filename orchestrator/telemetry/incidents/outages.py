@@ -76,6 +76,8 @@ class Outages:
     def take(self, at: float, reporter: str, event: RunEvent) -> None:
         """Take an event."""
         match event:
+            case MemberDied() if self._history.is_stopping:
+                pass
             case MemberJoined(name=name, returned=False) if reporter in self._restarted and name in self._open:
                 if not self._open[name].needs_state and self._open[name].until is None:
                     self._end(at, name)
@@ -93,7 +95,9 @@ class Outages:
             case ParticipantKilled(participant=name):
                 self._open.pop(name, None)
                 self._history.gone.add(name)
-                self._history.add(Notice(at, Severity.WARNING, name, at, is_settled=True, text=event.sentence))
+                self._history.add(
+                    Notice(at, Severity.WARNING, name, at, is_settled=True, change="lost", text=event.sentence)
+                )
             case NodeLost(participants=gone) | RunRestarted(participants=gone):  # that notice tells the rest
                 self._history.gone.update(gone)
                 for name in self._open.keys() & set(gone):
@@ -130,6 +134,8 @@ class Outages:
         cause = "had a device process killed" if kills and fault.part is FaultTarget.SHARD else SCHEDULED[fault.what]
         outage = self._begin(at, event.participant, f"{cause} (fault schedule)")
         outage.needs_state = kills
+        if fault.what is FaultKind.SLOW:
+            outage.change = None
         outage.until = None if kills else at + fault.seconds
 
     def _begin(self, at: float, name: str, cause: str) -> Outage:
@@ -138,7 +144,7 @@ class Outages:
             known.seen_by_mesh = True
             known.until = None
             return known
-        outage = Outage(at, Severity.WARNING, name, cause=cause)
+        outage = Outage(at, Severity.WARNING, name, change="lost", cause=cause)
         history = self._history
         if not (history.is_over or name in history.joining | history.gone | history.partitioned):
             self._open[name] = outage

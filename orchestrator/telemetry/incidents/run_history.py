@@ -45,6 +45,11 @@ class StepTimes:
         """Whether a step is committed."""
         return bool(self._steps)
 
+    @property
+    def committed(self) -> int | None:
+        """The number of the newest committed step, from 1; None without one."""
+        return self._steps[-1][0][-1] if self._steps else None
+
     def add(self, record: CommitRecord | StepTime, at: float) -> None:
         """Take a committed step; the last record of a run trains nothing and does not count."""
         if record.tokens:
@@ -91,9 +96,12 @@ class RunHistory:
         """When a flowing round was last committed without some of its work."""
         self.is_over = False
         """The last step is committed, so everybody leaves."""
+        self.is_stopping = False
+        """Those who have nothing to save end at once, without a word."""
 
     def add(self, incident: Incident) -> None:
-        """Add an incident."""
+        """Add an incident that begins now."""
+        incident.after_step = self.steps.committed
         self.dropped += len(self.incidents) == MAX_INCIDENTS
         self.incidents.append(incident)
         self._untold.append(incident)

@@ -12,7 +12,7 @@ from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft, P
 from actors.run_events.participant import LeaveAnnounced, PeerUnreachable, ProcessRestarted
 from actors.run_events.run_end import ParticipantLeft
 from orchestrator.telemetry.format.states import empty_stages
-from orchestrator.telemetry.incidents.incident import MAX_NAMES, Notice, about, names
+from orchestrator.telemetry.incidents.incident import MAX_NAMES, Change, Notice, about, names
 from orchestrator.telemetry.incidents.run_history import RunHistory
 from sharding.plan.steering import SAVING_LEVEL
 
@@ -128,10 +128,10 @@ class Absences:
         name = str(event.data.get("name", event.participant))
         if event.name in GOES and name not in self._since and not self.history.is_over:
             self._since[name] = at
-            self._tell(at, name, "cannot be reached" if event.name == MemberDied.__name__ else "is away")
+            self._tell(at, name, "left", "cannot be reached" if event.name == MemberDied.__name__ else "is away")
         elif event.name in (MemberJoined.__name__, ProcessRestarted.__name__) and name in self._since:
-            self._tell(at, name, f"is back after {about(at - self._since.pop(name))}")
+            self._tell(at, name, "joined", f"is back after {about(at - self._since.pop(name))}")
         return event.name in OF_ABSENCE
 
-    def _tell(self, at: float, name: str, what: str) -> None:
-        self.history.add(Notice(at, Severity.INFO, name, at, is_settled=True, text=f"{name} {what}"))
+    def _tell(self, at: float, name: str, change: Change, what: str) -> None:
+        self.history.add(Notice(at, Severity.INFO, name, at, is_settled=True, change=change, text=f"{name} {what}"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from orchestrator.output.plain_names import visible
@@ -24,6 +24,14 @@ MAX_MARKS = 100
 MANY_DOTS = 40
 MAX_DOTS = 100
 """More would hide the other lines, so only some points get a dot."""
+MARKS = {
+    "left": "participant left",
+    "joined": "participant joined",
+    "lost": "participant lost",
+    "steered": "settings changed",
+    "spiked": "rollback after a spike",
+}
+"""Each kind of mark, which is its CSS class, and its name. Of marks at one step, the last kind gives the colour."""
 NOISY = 60
 """From this many points on a line is drawn faintly, under its moving average."""
 
@@ -86,15 +94,25 @@ class Series:
     """Of a thinned series, only the first point in this many steps is a fair sample; the others are peaks."""
 
 
+@dataclass(frozen=True)
+class Mark:
+    """Something that has happened between two steps."""
+
+    after_step: int
+    kind: str
+    """A key of `MARKS`."""
+    sentence: str
+
+
 def line_chart(
     series: Sequence[Series],
     label: str,
     write: Callable[[float], str],
     *,
     zero: bool = False,
-    changes: Sequence[ShownChange] = (),
+    marks: Sequence[Mark] = (),
 ) -> Markup:
-    """Series as lines on common axes, with a mark for each change; an empty chart says so. Values must be finite."""
+    """Series as lines on common axes, with marks at some steps; an empty chart says so. Values must be finite."""
     values = [y for s in series for _, y in s.points]
     if not values:
         return tag("p", "No data.", class_="empty")
@@ -106,38 +124,40 @@ def line_chart(
         _axes(across, up, write),
         *(_line(s, across, up) for s in series),
         _bands(series, across, write),
-        _marks(changes, across),
+        _marks(marks, across),
     )
 
 
-def change_legend(changes: Sequence[ShownChange]) -> list[tuple[str, str]]:
-    """Return name and class of the kinds of marks that a chart with these changes has."""
-    kinds = {_mark_class(one) for one in changes}
-    return [one for one in (("settings changed", "steered"), ("rollback after a spike", "spiked")) if one[1] in kinds]
+def change_marks(changes: Iterable[ShownChange]) -> list[Mark]:
+    """Return the marks of the owner's changes and of rollbacks after spikes."""
+    return [Mark(one.step, "steered" if one.settings else "spiked", one.sentence) for one in changes]
 
 
-def _mark_class(change: ShownChange) -> str:
-    return "steered" if change.settings else "spiked"
+def mark_legend(marks: Sequence[Mark]) -> list[tuple[str, str]]:
+    """Return name and class of the kinds of these marks."""
+    kinds = {mark.kind for mark in marks}
+    return [(name, kind) for kind, name in MARKS.items() if kind in kinds]
 
 
-def _marks(changes: Sequence[ShownChange], across: Scale) -> Markup:
-    """A line at the first step of each change. Changes of one step share a tooltip, since one hides the other."""
-    marks = []
-    shown = [one for one in changes if across.low <= one.step + 1 <= across.high][-MAX_MARKS:]
-    for step, group in itertools.groupby(shown, lambda one: one.step + 1):
+def _marks(marks: Sequence[Mark], across: Scale) -> Markup:
+    """A line at the first step after each mark. Marks of one step share a tooltip, since one hides the other."""
+    lines = []
+    shown = [mark for mark in marks if across.low <= mark.after_step + 1 <= across.high]
+    shown.sort(key=lambda mark: (mark.after_step, list(MARKS).index(mark.kind)))
+    for step, group in itertools.groupby(shown, lambda mark: mark.after_step):
         same = list(group)
-        x = across(step)
-        marks.append(
+        x = across(step + 1)
+        lines.append(
             tag(
                 "g",
-                tooltip("\n".join([f"after step {step - 1}", *(visible(change.sentence) for change in same)])),
+                tooltip("\n".join([f"after step {step}", *(visible(mark.sentence) for mark in same)])),
                 tag("line", x1=x, x2=x, y1=TOP, y2=HEIGHT - BOTTOM),
                 tag("path", d=f"M{x - 5:.1f} {TOP - 8:g}h10l-5 9z"),
                 tag("rect", x=x - 4, y=0, width=8, height=HEIGHT - BOTTOM, class_="band"),
-                class_=f"change {_mark_class(same[-1])}",
+                class_=f"change {same[-1].kind}",
             )
         )
-    return join(marks)
+    return join(lines[-MAX_MARKS:])
 
 
 def _scales(series: Sequence[Series], height: tuple[float, float]) -> tuple[Scale, Scale]:

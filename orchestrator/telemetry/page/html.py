@@ -14,12 +14,29 @@ from orchestrator.output.evaluations import COLUMNS, Figure
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.states import look_of
 from orchestrator.telemetry.format.text import count, layers, loss, loss_unit, moment, share, size
-from orchestrator.telemetry.page.charts import Series, change_legend, line_chart, samples, stacked_bars
+from orchestrator.telemetry.page.charts import (
+    Mark,
+    Series,
+    change_marks,
+    line_chart,
+    mark_legend,
+    samples,
+    stacked_bars,
+)
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag
 from orchestrator.telemetry.page.mesh_picture import mesh_picture, stage_class
 from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
 from orchestrator.telemetry.page.tiles import is_hosted, microbatches, tiles, trains
-from orchestrator.telemetry.page.timeline import ACTIVITIES, GLYPHS, LEGEND, step_timeline, time_bars, timeline, tone
+from orchestrator.telemetry.page.timeline import (
+    ACTIVITIES,
+    GLYPHS,
+    LEGEND,
+    step_timeline,
+    time_bars,
+    time_range,
+    timeline,
+    tone,
+)
 
 TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
 PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("control", "control-bytes"))
@@ -34,6 +51,8 @@ MAX_DEVICE_KINDS = 8
 MAX_INCIDENTS = 500
 MAX_FIGURES = 500
 MAX_RANGES = 5
+MAX_MEMBER_MARKS = 30
+"""More joins and losses would hide the curves, so only the newest get a mark."""
 DAY_S = 86_400
 
 
@@ -136,9 +155,16 @@ def _section(title: str, hint: str, *content: str) -> Markup:
 
 
 def _header(report: Mapping[str, Any]) -> Markup:
-    began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(report["started"])) if report["started"] > 1e8 else ""
+    """A run that is killed cannot say so, so the state of one that has not ended always has its time."""
+    outcome = report["totals"]["outcome"]
+    written = _date(report.get("written") or time_range(report)[1])
+    subtitle = f"started {_date(report['started'])}, {'ended' if outcome else 'report written'} {written}"
     state = "waiting" if report.get("progress", {}).get("waiting", "").startswith("waiting") else "running"
-    return page_header(report["run_id"], began, report["command"], report["totals"]["outcome"] or state)
+    return page_header(report["run_id"], subtitle, report["command"], outcome or f"{state} as of {written}")
+
+
+def _date(unix: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix))
 
 
 def page_header(run_id: str, subtitle: str, detail: str, outcome: str) -> Markup:
@@ -174,8 +200,13 @@ def _mesh(report: Mapping[str, Any]) -> Markup:
     return _section("The mesh", hint and f"Participants: {hint}.", _legend(entries), picture)
 
 
-def _changes(report: Mapping[str, Any]) -> list[ShownChange]:
-    return [ShownChange(**one) for one in report.get("changes", ())]
+def _marks(report: Mapping[str, Any]) -> list[Mark]:
+    members = [
+        Mark(incident["after_step"], incident["change"], incident["sentence"])
+        for incident in report["incidents"]
+        if incident.get("change") and incident["after_step"] is not None
+    ]
+    return [*members[-MAX_MEMBER_MARKS:], *change_marks(ShownChange(**one) for one in report.get("changes", ()))]
 
 
 def _loss(report: Mapping[str, Any]) -> Markup:
@@ -189,9 +220,9 @@ def _loss(report: Mapping[str, Any]) -> Markup:
     ]
     write = "{:.3g}".format
     precise = [s for s in series if s.points]
-    changes = _changes(report)
-    chart = line_chart(precise, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y), changes=changes)
-    legend = _legend([("training", "loss"), ("validation, held-out text", "held"), *change_legend(changes)])
+    marks = _marks(report)
+    chart = line_chart(precise, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y), marks=marks)
+    legend = _legend([("training", "loss"), ("validation, held-out text", "held"), *mark_legend(marks)])
     return _section(f"Loss, {loss_unit(dict(report['config']))}", "", legend, tag("div", chart, class_="chart"))
 
 
@@ -223,8 +254,9 @@ def _throughput(report: Mapping[str, Any]) -> Markup:
         if step["seconds"] is not None and step["seconds"] > 0
     ]
     series = [Series("tokens/s", "speed", points, every=_every_with_history(report))] if points else []
-    chart = line_chart(series, "Tokens per second over steps", count, zero=True, changes=_changes(report))
-    legend = _legend([("trained tokens / duration of the step", "speed")])
+    marks = _marks(report)
+    chart = line_chart(series, "Tokens per second over steps", count, zero=True, marks=marks)
+    legend = _legend([("trained tokens / duration of the step", "speed"), *mark_legend(marks)])
     return _section("Throughput, tokens/s", "", legend, tag("div", chart, class_="chart"))
 
 
@@ -258,8 +290,10 @@ def _counted(report: Mapping[str, Any]) -> Markup:
 def _time(report: Mapping[str, Any]) -> Markup:
     bottleneck = report["bottleneck"]
     hint = f"{bottleneck['sentence']}." if bottleneck is not None else ""
+    if any("recent" in (one["profile"] or ()) for one in report["participants"]):
+        hint += " The bars show the steps since the participants last changed, and pale ones earlier steps."
     legend = _legend([(text, f"time-{name}") for name, text in ACTIVITIES.items()])
-    return _section("Where the time went", hint, legend, time_bars(report["participants"]))
+    return _section("Where the time went", hint.strip(), legend, time_bars(report["participants"]))
 
 
 def _step(report: Mapping[str, Any]) -> Markup:
@@ -289,6 +323,7 @@ def _incidents(report: Mapping[str, Any]) -> Markup:
         tag(
             "tr",
             tag("td", when(incident.get("time", incident["began"]))),
+            tag("td", "" if incident.get("after_step") is None else f"{incident['after_step']:,}"),
             tag("td", tag("span", GLYPHS[tone(incident)], class_=tone(incident))),
             tag("td", incident["sentence"]),
         )
@@ -296,7 +331,7 @@ def _incidents(report: Mapping[str, Any]) -> Markup:
     ]
     table = tag(
         "table",
-        tag("thead", tag("tr", *(tag("th", name) for name in ("time (UTC)", "", "event")))),
+        tag("thead", tag("tr", *(tag("th", name) for name in ("time (UTC)", "after step", "", "event")))),
         tag("tbody", *rows),
     )
     total = len(incidents) + report.get("series", {}).get("incidents_dropped", 0)

@@ -140,7 +140,7 @@ def _node(member: Mapping[str, Any], place: tuple[float, float], speed: Mapping[
     name = str(member["name"])
     state = str(member.get("state", "active"))
     rate = speed.get(name) or member.get("tokens_per_s")
-    css = f"node {stage_class(member['stage'])} {state if state in ('dead', 'away', 'joining') else ''}".strip()
+    css = f"node {stage_class(member['stage'])} {state if state in ('dead', 'left', 'away', 'joining') else ''}".strip()
     held = f"{count(member['parameters'])} parameters, {share(member['share'])} of the model"
     second = f"{count(rate)} tokens/s" if state == "active" and rate else state
     lines = [name, f"stage {member['stage']}, {state}", held, f"{count(rate)} tokens/s"]

@@ -66,7 +66,8 @@ _CHARTS = """
 .loss{--mark:var(--loss)}.held{--mark:var(--held)}.speed{--mark:var(--speed)}
 .boundary-bytes{--mark:var(--boundary)}.averaging-bytes{--mark:var(--averaging)}.control-bytes{--mark:var(--control)}
 .tick{fill:var(--soft);font-size:11.5px;font-variant-numeric:tabular-nums}.mid{text-anchor:middle}.end{text-anchor:end}
-.steered{--mark:var(--note)}.spiked{--mark:var(--bad)}
+.steered{--mark:var(--note)}.spiked{--mark:var(--averaging)}
+.lost{--mark:var(--bad)}.joined{--mark:var(--good)}.left{--mark:var(--control)}
 .change line{stroke:var(--mark);stroke-dasharray:2 3;opacity:.7}.change path{fill:var(--mark)}
 .grid{stroke:var(--rule);stroke-width:1}
 .curve{fill:none;stroke:var(--mark);stroke-width:2;stroke-linejoin:round;stroke-linecap:round}
@@ -75,8 +76,8 @@ _CHARTS = """
 .dot{fill:var(--mark);stroke:var(--card);stroke-width:1.5}.fill{fill:var(--mark)}
 .band{fill:transparent}.band:hover,g:hover>.band{fill:var(--hover)}
 .node .box{fill:var(--card);stroke:var(--stage);stroke-width:1.4}.node .mark{fill:var(--stage)}
-.node:hover .box{fill:var(--hover)}.node:is(.dead,.away){opacity:.5}
-.node:is(.dead,.away,.joining) .box{stroke-dasharray:4 3}
+.node:hover .box{fill:var(--hover)}.node:is(.dead,.left,.away){opacity:.5}
+.node:is(.dead,.left,.away,.joining) .box{stroke-dasharray:4 3}
 .name{fill:var(--ink);font-size:12.5px;font-weight:600}.stage-name{fill:var(--ink);font-size:13px;font-weight:650}
 .boundary path{fill:none;stroke:var(--boundary);stroke-width:1.4;opacity:.38}.boundary:hover path{opacity:.9}
 .pill{fill:var(--card);stroke:var(--rule);stroke-width:1.2}.pill-text{fill:var(--ink);font-size:11.5px;font-weight:600}
@@ -97,8 +98,8 @@ text-align:center;border-radius:8px;background:var(--card);box-shadow:inset 0 0 
 .dense .event{line-height:13px;width:13px;font-size:8px}
 .step .lane{min-height:27px}.step .track{height:20px;background:none}.step svg{height:20px;shape-rendering:crispEdges}
 .axis .scale{position:relative;height:18px;font-size:11.5px;color:var(--soft);white-space:nowrap}
-.scale span{position:absolute;transform:translateX(-50%)}.scale span:first-child{transform:none}
-.scale span:last-child{transform:translateX(-100%)}
+.scale span{position:absolute;transform:translateX(-50%)}.axis .who{color:var(--soft);justify-content:end}
+.scale:not(.steps) span:first-child{transform:none}.scale:not(.steps) span:last-child{transform:translateX(-100%)}
 .tally{display:grid;grid-template-columns:130px minmax(0,1fr) 84px;gap:10px;align-items:center;font-size:12.5px;
 min-height:22px}
 .tally .full{height:12px;border-radius:3px;background:var(--stage);min-width:2px}
@@ -107,7 +108,7 @@ min-height:22px}
 .times .tally{grid-template-columns:130px minmax(0,1fr) 170px}
 .times b{border-left:4px solid var(--stage);padding-left:7px}
 .spent{display:flex;height:14px;border-radius:3px;overflow:hidden}.spent i{background:var(--mark)}
-.tallies{max-height:264px;overflow-y:auto}
+.tally.earlier{opacity:.45}.tallies{max-height:264px;overflow-y:auto}
 table{border-collapse:collapse;width:100%;font-size:13px}.rows,.figures{max-height:420px;overflow:auto}
 th{text-align:left;color:var(--soft);font-weight:500;position:sticky;top:0;background:var(--card)}
 td,th{padding:5px 14px 5px 0;border-bottom:1px solid var(--rule);vertical-align:top;overflow-wrap:anywhere}

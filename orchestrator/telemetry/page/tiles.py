@@ -73,7 +73,8 @@ def _time_left(report: Mapping[str, Any]) -> Markup | None:
     if not progress.get("total_steps") or report["totals"]["outcome"]:
         return None
     left = progress["remaining_s"]
-    return _tile("Time left", duration(left), "", "known after the second step" if left is None else "without pauses")
+    more = "known after the second step" if left is None else "when this was written, without pauses"
+    return _tile("Time left", duration(left), "", more)
 
 
 def _best(report: Mapping[str, Any]) -> Markup | None:
@@ -187,13 +188,13 @@ def _participants(report: Mapping[str, Any]) -> Markup | None:
     members = report["participants"]
     if not members:
         return None
-    alive = sum(member["state"] != "dead" for member in members)
+    states = Counter(member["state"] for member in members)
     stages = Counter(member["stage"] for member in members)
-    lost = f", {len(members) - alive} lost" if alive < len(members) else ""
+    lost = "".join(f", {states[state]} {word}" for state, word in (("dead", "lost"), ("left", "left")) if states[state])
     if is_hosted(report) and (away := sum(member["state"] in ABSENT for member in members)):
         lost = f", {away} away"
     plural = "s" if len(stages) > 1 else ""
-    return _tile("Participants", str(len(members)), "", f"serving {len(stages)} stage{plural}{lost}")
+    return _tile("Participants", str(len(members)), "", f"in {len(stages)} stage{plural}{lost}")
 
 
 def _share(report: Mapping[str, Any]) -> Markup | None:

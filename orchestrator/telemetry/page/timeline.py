@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from actors.steps.consensus.commit_record import DeviceState, LineState
 from orchestrator.telemetry.format.text import duration, flops, moment, share, shorten, size
+from orchestrator.telemetry.page.charts import whole_ticks
 from orchestrator.telemetry.page.markup import Markup, tag
 from orchestrator.telemetry.page.mesh_picture import stage_class
 
 MAX_MARKS = 400
 MAX_LANE_MARKS = 25
 """More marks of one kind would hide their lane, so those that are close together become one."""
+MIN_TICK_GAP = 8.0
+"""The least distance between two labels of steps, in percent of a lane."""
 DENSE = 20
 """With more lanes than this, they are drawn closer together."""
 COMPUTING = {
@@ -74,7 +77,11 @@ def timeline(report: Mapping[str, Any]) -> Markup:
     rows = [_lane(lane, span, marks.get(lane["name"], [])) for lane in report["participants"]]
     if "" in marks:
         rows.insert(0, lane_row("run", "", _marks(marks[""], span)))
-    return tag("div", *rows, time_axis(span[1] - span[0]), class_="lanes dense" if len(rows) > DENSE else "lanes")
+    axes = (
+        _step_axis(report["steps"], span),
+        _axis("time (UTC)", lambda part: moment(span[0] + part * (span[1] - span[0]))),
+    )
+    return tag("div", *rows, *axes, class_="lanes dense" if len(rows) > DENSE else "lanes")
 
 
 def _lane(lane: Mapping[str, Any], span: tuple[float, float], incidents: Sequence[Mapping[str, Any]]) -> Markup:
@@ -103,29 +110,46 @@ def lane_row(name: str, note: str, content: Sequence[str]) -> Markup:
 
 def _marks(incidents: Sequence[Mapping[str, Any]], span: tuple[float, float]) -> list[Markup]:
     if len(incidents) > MAX_LANE_MARKS:
-        places = {(tone(one), _percent(one["began"], span) * MAX_LANE_MARKS // 100): one for one in incidents}
+        places = {(tone(one), _percent(_time_of(one), span) * MAX_LANE_MARKS // 100): one for one in incidents}
         incidents = list(places.values())
     return [_mark(incident, span) for incident in incidents]
 
 
 def _mark(incident: Mapping[str, Any], span: tuple[float, float]) -> Markup:
     look = tone(incident)
+    step = "" if incident.get("after_step") is None else f", after step {incident['after_step']:,}"
     return tag(
         "i",
         GLYPHS[look],
         class_=f"event {look}",
-        style=f"left:{_percent(incident['began'], span):.2f}%",
-        title=f"{moment(incident['began'])}\n{shorten(incident['sentence'], 300)}",
+        style=f"left:{_percent(_time_of(incident), span):.2f}%",
+        title=f"{moment(_time_of(incident))}{step}\n{shorten(incident['sentence'], 300)}",
     )
 
 
-def time_axis(seconds: float) -> Markup:
-    """Return the axis below lanes of this duration."""
-    ticks = [
-        tag("span", "0" if part == 0 else duration(seconds * part), style=f"left:{part * 100:g}%")
-        for part in (0, 0.25, 0.5, 0.75, 1)
-    ]
-    return tag("div", tag("div", class_="who"), tag("div", *ticks, class_="scale"), class_="lane axis")
+def _time_of(incident: Mapping[str, Any]) -> float:
+    """Return the moment that the table of incidents has, too."""
+    return float(incident.get("time", incident["began"]))
+
+
+def _axis(label: str, write: Callable[[float], str]) -> Markup:
+    """Return an axis below lanes. `write` returns the text at a fraction of their length."""
+    ticks = [tag("span", write(part), style=f"left:{part * 100:g}%") for part in (0, 0.25, 0.5, 0.75, 1)]
+    return tag("div", tag("div", label, class_="who"), tag("div", *ticks, class_="scale"), class_="lane axis")
+
+
+def _step_axis(steps: Sequence[Mapping[str, Any]], span: tuple[float, float]) -> Markup:
+    """Return an axis that has steps at the times of their commits, so that lanes and charts can be compared."""
+    if not steps:
+        return Markup()
+    ticks = []
+    last_place = -MIN_TICK_GAP
+    for wanted in whole_ticks(steps[0]["step"] + 1, steps[-1]["step"] + 1, wanted=8):
+        step = next(step for step in steps if step["step"] + 1 >= wanted)  # a long run has only some of its steps
+        if (place := _percent(step["time"], span)) >= last_place + MIN_TICK_GAP:
+            ticks.append(tag("span", f"{step['step'] + 1:,}", style=f"left:{place:.2f}%"))
+            last_place = place
+    return tag("div", tag("div", "step", class_="who"), tag("div", *ticks, class_="scale steps"), class_="lane axis")
 
 
 def _percent(moment: float, span: tuple[float, float]) -> float:
@@ -142,7 +166,8 @@ def step_timeline(timeline: Mapping[str, Any]) -> Markup:
     lanes = timeline["participants"]
     seconds = max(lane["slice_s"] * len(lane["devices"]) for lane in lanes) or 1.0
     rows = [lane_row(lane["name"], f"stage {lane['stage']}", [_picture(lane, seconds)]) for lane in lanes]
-    return tag("div", *rows, time_axis(seconds), class_="lanes step")
+    axis = _axis("", lambda part: duration(seconds * part) if part else "0")
+    return tag("div", *rows, axis, class_="lanes step")
 
 
 def _picture(lane: Mapping[str, Any], seconds: float) -> Markup:
@@ -179,18 +204,20 @@ def _share(slices: str, states: str) -> str:
 
 def time_bars(participants: Sequence[Mapping[str, Any]]) -> Markup:
     """Draw participants (entries of report.json), ordered by stage, that have a profile."""
-    rows = [_row(one) for one in participants if one["profile"] is not None]
+    measured = [one for one in participants if one["profile"] is not None]
+    has_changed = any("recent" in one["profile"] for one in measured)
+    rows = [_row(one, is_earlier=has_changed and "recent" not in one["profile"]) for one in measured]
     return tag("div", *rows, class_="tallies times") if rows else tag("p", "No data yet.", class_="empty")
 
 
-def _row(participant: Mapping[str, Any]) -> Markup:
-    profile = participant["profile"]
+def _row(participant: Mapping[str, Any], *, is_earlier: bool) -> Markup:
+    profile = participant["profile"].get("recent", participant["profile"])
     name = participant["name"]
     stage = participant["stage"]
     spent = {activity: part for activity, part in profile["time"].items() if part > 0}
     parts = [tag("i", class_=f"time-{activity}", style=f"width:{part * 100:.2f}%") for activity, part in spent.items()]
     speed = flops(profile["flops_per_s"])
-    memory = size(profile["peak_memory_bytes"])
+    memory = size(participant["profile"]["peak_memory_bytes"])
     used = f"{share(profile['mfu'])} of the device's peak (MFU)" if profile["mfu"] is not None else ""
     lines = [f"{name}, stage {stage}", *(f"{share(part)} {ACTIVITIES[activity]}" for activity, part in spent.items())]
     return tag(
@@ -198,6 +225,6 @@ def _row(participant: Mapping[str, Any]) -> Markup:
         tag("b", name),
         tag("div", *parts, class_="spent"),
         tag("span", f"{speed}, {memory}"),
-        class_=f"tally {stage_class(stage)}",
+        class_=f"tally {stage_class(stage)}{' earlier' if is_earlier else ''}",
         title="\n".join([*lines, speed, used, f"{memory} of memory at most"]),
     )

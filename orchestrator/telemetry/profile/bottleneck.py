@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -69,6 +70,7 @@ def find_bottleneck(
     averaging: float = 0.0,
     processor_waits: Mapping[str, float] | None = None,
     layers: Mapping[int, int] | None = None,
+    since: int | None = None,
 ) -> Bottleneck | None:
     """Return what limits a run; None if nothing was measured.
 
@@ -79,6 +81,7 @@ def find_bottleneck(
         averaging: share of the averaging in the bytes between participants.
         processor_waits: participant whose machine is short of processors -> share of the time that it waits for one.
         layers: stage -> number of its layers, for advice.
+        since: the first of those steps, from 1, if the sentence should name it.
     """
     workers = {name: one for name, one in profiles.items() if one.flops > 0 and one.seconds > 0 and name in stages}
     if not workers:
@@ -87,15 +90,16 @@ def find_bottleneck(
     waits = {name: share for name, share in (processor_waits or {}).items() if name in workers}
     if _is_for_lack_of_processors(most, waits):
         return _processors(waits)
+    period = "of the time" if since is None else f"of the time since step {since:,}"
     if most.share < MIN_LOAD:
-        return _waiting(workers, most.share)
+        return _waiting(workers, most.share, period)
     stage = stages[most.participants[0]]
     if most.limit is Limit.SHARDS:
         can_give = len(set(stages.values())) > 1 and (layers or {}).get(stage, 2) > 1
         advice = f"; another replica of stage {stage}{', or fewer layers there,' if can_give else ''} would help"
     else:
         advice = _fewer_bytes(codec or {}, averaging, sends_gradients=stage == max(stages.values()))
-    sentence = f"Bottleneck: {_named(most, stages)}, busy {_percent(most.share)} of the time{advice}"
+    sentence = f"Bottleneck: {_named(most, stages)}, busy {_percent(most.share)} {period}{advice}"
     return Bottleneck(most.limit, most.participants, stage, most.share, sentence)
 
 
@@ -197,11 +201,17 @@ def _processors(waits: Mapping[str, float]) -> Bottleneck:
     return Bottleneck(Limit.PROCESSORS, names, None, waits[names[0]], sentence)
 
 
-def _waiting(workers: Mapping[str, StepProfile], highest: float) -> Bottleneck:
-    """Return what the shards wait for, as nothing is busy."""
+def _waiting(workers: Mapping[str, StepProfile], highest: float, period: str) -> Bottleneck:
+    """Return what the shards wait for, as nothing is busy. `highest` is the load of the busiest stage or line."""
     seconds = sum(one.seconds for one in workers.values())
     peers, idle = (sum(getattr(one, what) for one in workers.values()) / seconds for what in ("peers", "idle"))
-    nothing = f"No shard and no line is busy for more than {_percent(highest)} of the time"
+    busiest = max(highest, *(one.busy / one.seconds for one in workers.values()))
+    if busiest < MIN_LOAD:
+        nothing = f"No shard and no line is busy for more than {_at_most(busiest)} {period}"
+    else:
+        nothing = (
+            f"No line, and no stage in the mean of its replicas, is busy for more than {_at_most(highest)} {period}"
+        )
     if peers > idle:
         sentence = (
             f"Bottleneck: averaging and agreement, for which shards wait {_percent(peers)} of the time. {nothing}; "
@@ -211,6 +221,10 @@ def _waiting(workers: Mapping[str, StepProfile], highest: float) -> Bottleneck:
     sentence = f"Bottleneck: latency. {nothing}; more microbatches in flight (train.max_in_flight) or in a step "
     sentence += "(train.num_microbatches) would help"
     return Bottleneck(Limit.LATENCY, (), None, idle, sentence)
+
+
+def _at_most(share: float) -> str:
+    return f"{math.ceil(round(share * 100, 1))} %"
 
 
 def _percent(share: float) -> str:

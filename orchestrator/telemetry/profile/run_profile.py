@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, replace
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from heapq import nlargest
 from typing import Any
 
-from actors.interface.status import Event, ParticipantStatus
+from actors.interface.status import Event, MeshStatus, ParticipantStatus
 from actors.run_events.participant import ProcessorWait
 from actors.steps.consensus.commit_record import WAITS, WORK, CommitRecord, StepProfile, add_profiles
-from orchestrator.telemetry.profile.bottleneck import Bottleneck, find_bottleneck
+from orchestrator.telemetry.format.states import ABSENT
+from orchestrator.telemetry.profile.bottleneck import Bottleneck, Limit, find_bottleneck
+from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
 
 ACTIVITIES = (*WORK, *WAITS, "idle")
 """What the whole time of a participant consists of."""
@@ -20,8 +22,22 @@ MIN_SHORTAGE = 0.3
 """A machine that was short of processors for less of the run does not limit it."""
 
 
+@dataclass
+class _Period:
+    """The steps since the participants last changed."""
+
+    stages: Mapping[str, int] = field(default_factory=dict)
+    first_step: int | None = None
+    """Counted from 1; None if they have never changed."""
+    profiles: dict[str, StepProfile] = field(default_factory=dict)
+    changed_in: tuple[int, int] | None = None
+    """The step or round of the change, while there is no later one. It includes the wait for a lost participant."""
+
+
 class RunProfile:
     """The sums of all steps but the first step or round, which includes the time until everything is loaded.
+
+    The bottleneck is that of the present participants: a loss or a join changes the load of the others, too.
 
     Args:
         codec: the section of the run config, for advice.
@@ -29,7 +45,10 @@ class RunProfile:
 
     def __init__(self, codec: Mapping[str, Any] | None = None) -> None:
         self.participants: dict[str, StepProfile] = {}
-        self._stages: dict[str, int] = {}
+        self._period = _Period()
+        self._newest = (0, 0)
+        """The era and the first step of the newest step or round."""
+        self._lost: set[str] = set()
         self._layers: dict[int, int] = {}
         self._codec = codec
         self._boundary_bytes = self._averaging_bytes = 0
@@ -46,37 +65,93 @@ class RunProfile:
             self._shortages[event.participant] = max(sums, self._shortages.get(event.participant, sums))
 
     def set_participants(self, participants: Iterable[ParticipantStatus]) -> None:
-        """Take the layers of the stages, which commit records do not have."""
-        self._layers |= layers_by_stage(participants)
+        """Take the layers of the stages, and who is lost. Commit records have neither."""
+        for one in participants:
+            self._layers |= layers_by_stage([one])
+            if one.state == "dead":  # one that leaves hands its work over first, or goes because the run has ended
+                self._lost.add(one.name)
+            else:
+                self._lost.discard(one.name)
 
     def add(self, record: CommitRecord) -> None:
         """Add a committed step."""
         if not record.tokens:
             return
-        self._stages |= record.stages
-        if self._first is None or (record.round is not None and self._first == (record.era, record.round[0])):
-            self._first = self._first or (record.era, record.step)
+        decision = (record.era, record.step if record.round is None else record.round[0])
+        if self._first in (None, decision):
+            self._first = decision
+            self._period.stages = record.stages
             return
+        if record.stages and decision >= self._newest:  # missed steps may come late
+            self._newest = decision
+            self._follow_participants(decision, record.stages)
+            _add_to(self._period.profiles, record.profiles)
         self._seconds += record.seconds
         self._boundary_bytes += sum(record.boundary_bytes.values())
         self._averaging_bytes += record.averaging_bytes
-        for name, profile in record.profiles.items():
-            total = add_profiles([self.participants.get(name) or StepProfile(), profile])
-            if len(total.arriving) > 2 * MAX_SENDERS:
-                largest = nlargest(MAX_SENDERS, total.arriving.items(), key=lambda one: one[1])
-                total = replace(total, arriving=dict(largest))
-            self.participants[name] = total
+        _add_to(self.participants, record.profiles)
+
+    def _follow_participants(self, decision: tuple[int, int], stages: Mapping[str, int]) -> None:
+        first_step = decision[1] + 1
+        if not self._period.stages:
+            self._period.stages = stages
+        elif stages != self._period.stages:
+            self._period = _Period(stages, first_step, changed_in=decision)
+        elif self._period.changed_in not in (None, decision):
+            self._period = _Period(stages, first_step)
+
+    @property
+    def recent(self) -> Mapping[str, StepProfile]:
+        """The sums since the participants last changed; empty if they never have."""
+        return {} if self._period.first_step is None else self._period.profiles
 
     @property
     def bottleneck(self) -> Bottleneck | None:
         """What limits the run; None while it is unknown."""
+        period = self._period
+        stages = present_stages(period.stages, self._lost)
         averaging = self._averaging_bytes / max(1, self._averaging_bytes + self._boundary_bytes)
         waits = {}
         for name, (short_s, waited_s) in self._shortages.items():
             seconds = max(short_s, self._seconds, self.participants.get(name, StepProfile()).seconds)
             if short_s > MIN_SHORTAGE * seconds:
                 waits[name] = waited_s / seconds
-        return find_bottleneck(self.participants, self._stages, self._codec, averaging, waits, self._layers)
+        return find_bottleneck(period.profiles, stages, self._codec, averaging, waits, self._layers, period.first_step)
+
+
+def _add_to(sums: dict[str, StepProfile], profiles: Mapping[str, StepProfile]) -> None:
+    for name, profile in profiles.items():
+        total = add_profiles([sums.get(name) or StepProfile(), profile])
+        if len(total.arriving) > 2 * MAX_SENDERS:
+            largest = nlargest(MAX_SENDERS, total.arriving.items(), key=lambda one: one[1])
+            total = replace(total, arriving=dict(largest))
+        sums[name] = total
+
+
+def present_stages(stages: Mapping[str, int], absent: Collection[str]) -> dict[str, int]:
+    """Return the stages of those who can be a bottleneck. While a whole stage is gone, nobody can."""
+    present = {name: stage for name, stage in stages.items() if name not in absent}
+    return present if set(present.values()) == set(stages.values()) else {}
+
+
+def status_bottleneck(status: MeshStatus) -> Bottleneck | None:
+    """Return what has limited the newest steps; None if that is unknown."""
+    latest = status.latest
+    averaging = latest.averaging_bytes if latest is not None else 0
+    boundaries = sum(latest.boundary_bytes.values()) if latest is not None else 0
+    absent = {one.name for one in status.participants if one.state in ABSENT}
+    found = find_bottleneck(
+        status.profiles,
+        present_stages({one.name: one.stage for one in status.participants if one.stage >= 0}, absent),
+        asdict(status.codec) if status.codec is not None else None,
+        averaging / max(1, averaging + boundaries),
+        status.processor_waits,
+        layers_by_stage(status.participants),
+    )
+    if found is not None and found.limit is Limit.PROCESSORS:
+        return found
+    of_round = round_bottleneck(status)
+    return of_round if of_round is not None and absent.isdisjoint(of_round.participants) else found
 
 
 def layers_by_stage(participants: Iterable[ParticipantStatus]) -> dict[int, int]:
@@ -104,10 +179,11 @@ def newest_timeline(records: Sequence[CommitRecord]) -> dict[str, Any] | None:
     return None
 
 
-def profile_dict(profile: StepProfile) -> dict[str, Any]:
-    """Return the profile of a participant for report.json."""
+def profile_dict(profile: StepProfile, recent: StepProfile | None = None) -> dict[str, Any]:
+    """Return the profile of a participant for report.json. `recent` is that since the participants last changed."""
     return {
         "time": time_shares(profile),
+        **({} if recent is None else {"recent": profile_dict(recent)}),
         "flops_per_s": profile.flops_per_s,
         "mfu": profile.mfu,
         "peak_memory_bytes": profile.peak_memory,

@@ -110,7 +110,7 @@ class ParticipantTimeline:
             segments[shortest - 1].end = segments.pop(shortest).end
             self.segments_merged += 1
 
-    def to_dict(self, profile: StepProfile | None) -> dict[str, Any]:
+    def to_dict(self, profile: StepProfile | None, recent: StepProfile | None) -> dict[str, Any]:
         """Return its entry of `participants` in report.json."""
         status = self.status
         return {
@@ -130,7 +130,7 @@ class ParticipantTimeline:
             "last_seen": self.segments[-1].end,
             "segments": [vars(segment).copy() for segment in self.segments],
             "segments_merged": self.segments_merged,
-            "profile": None if profile is None else profile_dict(profile),
+            "profile": None if profile is None else profile_dict(profile, recent),
         }
 
 
@@ -173,10 +173,13 @@ class ParticipantTimelines:
         """Largest share of the model that one participant ever held; None without participants."""
         return max((lane.max_share for lane in self._lanes.values()), default=None)
 
-    def to_list(self, profiles: Mapping[str, StepProfile]) -> list[dict[str, Any]]:
+    def to_list(self, profile: RunProfile) -> list[dict[str, Any]]:
         """Return the entries for report.json, by stage and name."""
         ordered = sorted(self._lanes.values(), key=lambda lane: (lane.status.stage, lane.status.name))
-        return [lane.to_dict(profiles.get(lane.status.name)) for lane in ordered]
+        return [
+            lane.to_dict(profile.participants.get(lane.status.name), profile.recent.get(lane.status.name))
+            for lane in ordered
+        ]
 
 
 class Report:
@@ -378,10 +381,11 @@ class Report:
         """Return the part of the report that describes this moment. Nobody signs it."""
         resumed = self._config.get("checkpoint", {}).get("resume_commit")
         done = self.newest.commit if self.newest is not None else resumed or 0
+        has_time_left = self._total_steps and self._outcome not in ("failed", "stopped")
         return {
             "steps": done,
             "total_steps": self._total_steps,
-            "remaining_s": self.pace.seconds_for(self._total_steps - done) if self._total_steps else None,
+            "remaining_s": self.pace.seconds_for(self._total_steps - done) if has_time_left else None,
             "training_s": self.pace.without_pauses(self.sums.steps, self.sums.duration_s),
             "waiting": "" if self._outcome else self.waiting,
             "checkpoint": resumed if self._checkpoint is None else self._checkpoint[1],
@@ -424,9 +428,10 @@ class Report:
             "command": self._command,
             "started": self._started,
             "ended": self._ended,
+            "written": self._clock() if self._ended is None else self._ended,
             "config": self._config,
             "versions": versions(),
-            "participants": self._lanes.to_list(self._profile.participants),
+            "participants": self._lanes.to_list(self._profile),
             "max_model_share": self._lanes.max_share,
             "max_group_share": self._largest_share and self._largest_share[0],
             "max_share_group": self._largest_share and self._largest_share[1],

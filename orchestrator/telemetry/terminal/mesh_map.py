@@ -20,9 +20,7 @@ from orchestrator.telemetry.format.layout import describe_boundaries
 from orchestrator.telemetry.format.states import empty_stages, group_name, look_of, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
 from orchestrator.telemetry.incidents.waiting import OF_ABSENCE, only_way, waiting_for
-from orchestrator.telemetry.profile.bottleneck import Limit, find_bottleneck
-from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
-from orchestrator.telemetry.profile.run_profile import ACTIVITIES, layers_by_stage, time_shares
+from orchestrator.telemetry.profile.run_profile import ACTIVITIES, status_bottleneck, time_shares
 from sharding.plan.partition import is_within
 
 STAGE_COLOURS = ("blue", "cyan", "yellow", "magenta", "green", "bright_magenta", "bright_cyan", "bright_yellow")
@@ -387,13 +385,5 @@ def profile_lines(status: MeshStatus) -> list[RenderableType]:
         shares = (f"{share * 100:.0f}" for share in time_shares(profile).values())
         mfu = "–" if profile.mfu is None else f"{profile.mfu * 100:.0f} %"
         table.add_row(shorten(name, 40), *shares, flops(profile.flops_per_s), mfu, size(profile.peak_memory))
-    latest = status.latest
-    codec = asdict(status.codec) if status.codec is not None else None
-    averaging = latest.averaging_bytes if latest is not None else 0
-    boundaries = sum(latest.boundary_bytes.values()) if latest is not None else 0
-    averaged = averaging / max(1, averaging + boundaries)
-    held = layers_by_stage(status.participants)
-    bottleneck = find_bottleneck(status.profiles, stages, codec, averaged, status.processor_waits, held)
-    if bottleneck is None or bottleneck.limit is not Limit.PROCESSORS:
-        bottleneck = round_bottleneck(status) or bottleneck
+    bottleneck = status_bottleneck(status)
     return [table, *([Text(bottleneck.sentence, "bold")] if bottleneck is not None else [])]

@@ -1,0 +1,39 @@
+"""The states of participants while a run ends. Everybody then leaves the mesh, and gossip takes that for faults."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from actors.interface.status import MeshStatus, ParticipantStatus, RunPhase
+from actors.run_events.run_end import RunFinished, RunStopping
+
+IN_DOUBT = ("suspect", "dead")
+
+
+class RunEnd:
+    """Takes each status of one start of a run."""
+
+    def __init__(self) -> None:
+        self._is_ending = False
+        self._well: set[str] = set()
+        """Those who were in no doubt before the run began to end."""
+
+    def corrected(self, status: MeshStatus) -> MeshStatus:
+        """Return the status without what only the end of the run has caused."""
+        has_ended = status.phase in (RunPhase.FINISHED, RunPhase.STOPPED)
+        is_announced = any(event.name in (RunStopping.__name__, RunFinished.__name__) for event in status.events)
+        self._is_ending |= has_ended or is_announced
+        if not self._is_ending:
+            self._well = {one.name for one in status.participants if one.state not in IN_DOUBT}
+            return status
+        contributors = {one.name for one in status.contributors}
+        members = {vote.name for vote in (*status.votes, *status.non_voters)} - contributors
+
+        def state(one: ParticipantStatus) -> str:
+            if has_ended and one.state == "left" and one.name in members:
+                return "active"  # it was a member until the end
+            has_gone_quietly = one.state == "suspect" or (one.state == "dead" and one.name in contributors)
+            return "left" if has_gone_quietly and one.name in self._well else one.state
+
+        participants = tuple(replace(one, state=state(one)) for one in status.participants)
+        return replace(status, participants=participants, away={} if has_ended else status.away)
