@@ -294,7 +294,7 @@ def play(folder: Path) -> dict[str, float]:
             story.lose_second_site()
             story.await_work(ada)
             lab.run("stop", RUN)
-            visitor.true_states = {"stopped"}
+            visitor.true_states = {"stopping", "stopped"}
             assert lab.process is not None
             job_code = lab.process.wait(HANGS_S)
             story.wait(lambda: visitor.state() == "stopped", "the page of a stopped run")

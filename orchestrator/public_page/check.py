@@ -24,6 +24,7 @@ from orchestrator.public_page.public_genesis import read_genesis
 from orchestrator.public_page.segments import SegmentReader, genesis_name, segment_name, start_id
 from orchestrator.public_page.standings import Standings
 from orchestrator.public_page.summary import Records, Row, Summary, rows_of
+from orchestrator.shares.division import percent_text
 from orchestrator.shares.lineage import ranges_text
 from orchestrator.verification.convictions import Convictions
 from orchestrator.verification.proven_run import DecisionChain, proofs_of
@@ -287,7 +288,7 @@ def _lines(found: PageCheck, problems: Sequence[str], account: str) -> Iterator[
         yield f"Nobody is credited for steps of which the page has no records: {ranges_text(found.missing_steps)}."
     for row in [one.row for one in found.rows if found.is_verified(one)][:MAX_SHOWN]:
         who = f"{row.name} ({row.account}) is number {row.rank:,}, with" if row.rank else "The founders have"
-        yield f"{who} a credit of {row.credit:,} tokens, {row.share:.2%} of all."
+        yield f"{who} a credit of {row.credit:,} tokens, {percent_text(row.share)} of all."
     yield from (f"Wrong: {text}" for text in problems[:MAX_SHOWN])
     if len(problems) > MAX_SHOWN:
         yield f"There are {len(problems) - MAX_SHOWN:,} more differences."

@@ -14,7 +14,7 @@ from rich.console import Console
 from orchestrator.output.plain_names import visible
 from orchestrator.output.shareable import shareable
 from orchestrator.public_page.folder import SUMMARY, PageFolder, page_url
-from orchestrator.public_page.summary import NO_NEWS_S, Summary
+from orchestrator.public_page.summary import NO_NEWS_S, Summary, silent_state
 from orchestrator.telemetry.format.text import count, duration
 
 HEALTHY = 0
@@ -43,8 +43,7 @@ def read_summary(url: str) -> Summary:
 
 def state_at(run: Summary, now: float) -> str:
     """Return the state that the page shows at a Unix time. A lab that is killed cannot say so."""
-    is_silent = run.state not in ("finished", "stopped") and now - run.updated > NO_NEWS_S
-    return "no news" if is_silent else run.state
+    return silent_state(run.state) if now - run.updated > NO_NEWS_S else run.state
 
 
 def page_status(url: str, console: Console, as_json: bool) -> int:
@@ -60,6 +59,7 @@ def page_status(url: str, console: Console, as_json: bool) -> int:
     age_s = max(0.0, now - run.updated)
     problems = _problems(run, state, age_s)
     trains = state == "training"
+    stages = () if state in ("no news", "stopped") else run.stages
     values = {
         "run_id": run.run_id,
         "healthy": not problems,
@@ -72,9 +72,9 @@ def page_status(url: str, console: Console, as_json: bool) -> int:
         "tokens_per_s": run.tokens_per_s if trains else None,
         "bottleneck": run.bottleneck if trains else "",
         "checkpoint": run.checkpoint,
-        "founders": sum(stage.founders for stage in run.stages),
-        "contributors": sum(stage.contributors for stage in run.stages),
-        "queue": run.joining.queue,
+        "founders": sum(stage.founders for stage in stages),
+        "contributors": sum(stage.contributors for stage in stages),
+        "queue": run.joining.queue if stages else 0,
     }
     _print(list(_lines(run, state, age_s, problems)), values, console, as_json)
     return UNHEALTHY if problems else HEALTHY

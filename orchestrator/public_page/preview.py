@@ -34,7 +34,7 @@ def render_preview(run: Summary) -> bytes:
     write(MARGIN + 72, 66, "Open training run", 32, SOFT)
     # Pillow's own font has few letters. Every preview shows the title as text, too.
     title = run.about.title or run.run_id
-    title = title if title.isascii() and title.isprintable() else "Train a language model with us"
+    title = title if title.isascii() and title.isprintable() else "A language model, trained in the open"
     for number, line in enumerate(textwrap.wrap(title, 28, max_lines=2, placeholder=" ...")):
         write(MARGIN, 150 + 84 * number, line, 68)
     contributors = sum(row.rank > 0 for row in run.leaderboard) + run.omitted_rows

@@ -11,7 +11,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from actors.interface.status import Event, MeshStatus, RunPhase
+from actors.interface.status import ContributorStatus, Event, MeshStatus, RunPhase
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import MachineName, public_name
 from actors.steps.faults.suspensions import suspensions_in
@@ -29,6 +29,7 @@ from orchestrator.public_page.offered_wheel import offered_wheel
 from orchestrator.public_page.run_state import RunState, bottleneck_of, problems_of
 from orchestrator.public_page.summary import About, Joining, Stage, Summary
 from orchestrator.public_page.writer import PageWriter
+from orchestrator.telemetry.format.states import ABSENT
 from orchestrator.telemetry.format.text import layers
 from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.incident import Incident
@@ -49,7 +50,6 @@ STUCK_S = 300.0
 """The owner is told when no attempt has ended for this long."""
 CLOSE_S = 20.0
 """How long the end of a run waits for the last version."""
-STATES = {RunPhase.STARTING: "starting", RunPhase.TRAINING: "training", RunPhase.FINISHED: "finished"}
 
 
 def public_install_command(source: str) -> str:
@@ -96,6 +96,8 @@ class PagePublisher:
         self._figures: deque[Figure] = deque(maxlen=MAX_FIGURES)
         self.run_continues = False
         """Whether other sites go on. The page then has no outcome, and soon says that there is no news."""
+        self.is_cut_short = False
+        """Whether the driver ends while the participants still stop. The page then lacks their last steps."""
         self._outcome = ""
         self._problem = ""
         self._is_told = False
@@ -132,13 +134,15 @@ class PagePublisher:
         self._is_told = bool(problem)
 
     def stopping(self) -> None:
-        """Let the page say "stopped" now: a driver that is told to stop may be killed before it can `close`."""
+        """Let the page say "stopping" now: a driver that is told to stop may be killed before it can `close`."""
         self._state.is_stopping = True
         self._wake.set()
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Write the last version, for CLOSE_S seconds at most."""
-        if outcome and not self.run_continues:
+        if self.run_continues:
+            self._state.is_stopping = False
+        elif outcome and not self.is_cut_short:
             self._outcome = "finished" if outcome == "finished" else "stopped"
         self._closing.set()
         self._wake.set()
@@ -201,7 +205,6 @@ class PagePublisher:
         state, reason = (self._outcome, "") if self._outcome else self._state.at(time.monotonic())
         queue, line = (0, "") if state == "finished" else self._door()
         here = None if state == "stopped" else status
-        members = [one for one in here.contributors if one.is_member and not one.is_convicted] if here else []
         return Summary(
             run_id=config.run_id,
             owner=authority_id(self._owner.ca_pem),
@@ -210,13 +213,13 @@ class PagePublisher:
             parameters=parameter_count(config.model),
             total_steps=(status.total_steps if status else 0) or config.steering.total_steps,
             stages=_stages(config, here),
-            online={} if state == "finished" else dict(Counter(one.account for one in members)),
-            joining=replace(self._terms, line=line, queue=queue),
+            online=_online(here) if here and state != "finished" else {},
+            joining=replace(self._terms, line=line, queue=0 if state == "stopped" else queue),
             about=About(**{text.name: getattr(config.public, text.name) for text in fields(About)}),
             url=self._url,
             reason=reason,
             problems=problems_of(config, here) if here else [],
-            bottleneck=bottleneck_of(here) if here else "",
+            bottleneck=bottleneck_of(here) if here and state == "training" else "",
             checkpoint=here.checkpoint[1] if here and here.checkpoint else None,
         )
 
@@ -242,6 +245,19 @@ def _terms(config: RunConfig, url: str, wheel: Wheel | None) -> Joining:
     )
 
 
+def _present_contributors(status: MeshStatus) -> list[ContributorStatus]:
+    """A machine that is gone stays a member until a decision removes it. A finished run shows who has finished it."""
+    gone = ("dead",) if status.phase == RunPhase.FINISHED else ABSENT
+    absent = {one.name for one in status.participants if one.state in gone}
+    return [one for one in status.contributors if not (one.is_convicted or one.name in absent)]
+
+
+def _online(status: MeshStatus) -> dict[str, int]:
+    suspended = suspensions_in(status.latest)
+    working = (one for one in _present_contributors(status) if one.is_member and one.name not in suspended)
+    return dict(Counter(one.account for one in working))
+
+
 def _stages(config: RunConfig, status: MeshStatus | None) -> list[Stage]:
     layout = config.layout
     contributors = status.contributors if status else ()
@@ -251,7 +267,7 @@ def _stages(config: RunConfig, status: MeshStatus | None) -> list[Stage]:
         for one in (status.participants if status else ())
         if one.state in ("active", "draining") and one.name not in names and MachineName.parse(one.name) is None
     )
-    guests = Counter((one.stage, one.is_member) for one in contributors if not one.is_convicted)
+    guests = Counter((one.stage, one.is_member) for one in (_present_contributors(status) if status else ()))
     suspensions = suspensions_in(status.latest) if status and contributors else {}
     notices: dict[int, list[str]] = {}
     for machine in contributors:

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
 from actors.interface.status import Event, MeshStatus, RunPhase
 from actors.run_events.leadership import StepPaused, StepResumed
 from actors.run_events.run_end import RunStopping
 from orchestrator.config.run_config import RunConfig
 from orchestrator.telemetry.incidents.waiting import waiting_for
-from orchestrator.telemetry.profile.bottleneck import Limit, find_bottleneck
-from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
-from orchestrator.telemetry.profile.run_profile import layers_by_stage
+from orchestrator.telemetry.profile.run_profile import status_bottleneck
 
 SETTLE_S = 5.0
 """A shorter pause, as for a change of the leader, is not shown."""
@@ -23,8 +19,7 @@ FIRST_STEP_S = 1800.0
 """The same before a start's first commit, when the length of a round is not known yet."""
 MISSED_CHECKPOINTS = 2
 """The newest checkpoint is too old after this many intervals."""
-PHASES = {
-    RunPhase.STARTING: "starting",
+ENDS = {
     RunPhase.FINISHED: "finished",
     RunPhase.STOPPED: "stopped",
     RunPhase.FAILED: "stopped",
@@ -50,6 +45,8 @@ class RunState:
 
     def take_status(self, now: float, status: MeshStatus) -> None:
         """Take the status that a participant has just reported."""
+        if status.phase == RunPhase.STARTING:  # the driver has stopped its participants only to start them again
+            self.is_stopping = False
         progress = (status.commit, max(status.round_losses, default=-1))
         if progress != self._progress or status.phase == RunPhase.STARTING:
             self._progress = progress
@@ -72,14 +69,14 @@ class RunState:
             self._reported_at = now
 
     def at(self, now: float) -> tuple[str, str]:
-        """Return starting, training, paused, stopped or finished, and for a pause its reason."""
+        """Return starting, training, paused, stopping, stopped or finished, and for a pause its reason."""
         status = self.status
+        if status is not None and status.phase in ENDS:
+            return ENDS[status.phase], ""
         if self.is_stopping:
-            return "stopped", ""
-        if status is None:
+            return "stopping", ""
+        if status is None or status.phase == RunPhase.STARTING:
             return "starting", ""
-        if status.phase in PHASES:
-            return PHASES[status.phase], ""
         if now - self._seen_at > SILENT_S:
             return "paused", "the lab's machines do not answer"
         if status.latest is None and not status.round_losses and _is_building(status):
@@ -118,19 +115,7 @@ def _why_paused(status: MeshStatus) -> str:
 
 def bottleneck_of(status: MeshStatus) -> str:
     """Return the sentence on what limits the run's speed; empty if nothing was measured."""
-    latest = status.latest
-    averaging = latest.averaging_bytes if latest is not None else 0
-    boundaries = sum(latest.boundary_bytes.values()) if latest is not None else 0
-    found = find_bottleneck(
-        status.profiles,
-        {member.name: member.stage for member in status.participants},
-        asdict(status.codec) if status.codec is not None else None,
-        averaging / max(1, averaging + boundaries),
-        status.processor_waits,
-        layers_by_stage(status.participants),
-    )
-    if found is None or found.limit is not Limit.PROCESSORS:
-        found = round_bottleneck(status) or found
+    found = status_bottleneck(status)
     return "" if found is None else found.sentence
 
 

@@ -1,4 +1,4 @@
-"""Look and behaviour of the public page, on top of those of the report."""
+"""The look of the public page, on top of that of the report."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ radial-gradient(800px 420px at 0 120%,#0f948877,transparent),#101a36;padding-bot
 #updated{margin-left:auto;color:#b4c0da;font-size:13px}
 .state{font-size:12.5px;font-weight:600;padding:2px 11px;border-radius:99px;background:#ffffff22;color:#ffd98a}
 .state:is(.training,.finished){color:#7df0a8}.state::before{content:"● "}
-#reason{color:#ffd98a;font-size:13px}.outdated :is(#reason,.figures-now,.done span:last-child){opacity:.35}
+#reason{color:#ffd98a;font-size:14px;margin:10px 0 0}#reason:empty{display:none}
 .lead{display:flex;flex-wrap:wrap;align-items:center;justify-content:space-between;gap:16px;margin:30px 0 24px}
 .lead h1{font-size:clamp(34px,6vw,56px);letter-spacing:-.03em;line-height:1.05;overflow-wrap:anywhere}
 .lead p{font-size:clamp(16px,2vw,20px);color:#cfd8ec;margin:8px 0 0}
@@ -61,14 +61,14 @@ border-radius:8px;padding:6px 12px;display:none}button{cursor:pointer;font-weigh
 .copy{display:flex;align-items:center;gap:10px;background:var(--page);border-radius:9px;padding:8px 8px 8px 12px}
 .copy code{flex:1;min-width:0;font:12.5px/1.5 ui-monospace,SFMono-Regular,Menlo,Consolas,monospace;
 word-break:break-all;max-height:7.5em;overflow-y:auto;user-select:all;-webkit-user-select:all}
-.copy.long code{white-space:nowrap;overflow:hidden;text-overflow:ellipsis}
+.copy.long code{font-size:11px;max-height:none}
 .copy button{background:var(--loss);border:0;color:var(--card)}
 .needs{display:grid;grid-template-columns:repeat(3,auto);gap:10px;margin-top:10px;color:var(--soft);font-size:12.5px}
 .needs b{display:block;color:var(--ink);font-size:17px}.closed{font-weight:600}
 dl{display:grid;grid-template-columns:auto minmax(0,1fr);gap:5px 14px;margin:0;font-size:13.5px}dd{margin:0}
 .flags dt{font:12.5px/1.7 ui-monospace,SFMono-Regular,Menlo,Consolas,monospace;white-space:nowrap}
 .flags dd,.facts dt{color:var(--soft)}#about{overflow-wrap:anywhere}#about p{margin:8px 0 12px}
-#join .hint{margin:8px 0 0}
+#join .hint{margin:8px 0 0}#join .closed:empty{display:none}
 #join ul{padding-left:18px;margin:14px 0 0;font-size:13.5px;color:var(--soft)}
 .log{list-style:none;margin:8px 0 0;padding:0;font-size:13px;max-height:220px;overflow-y:auto}
 .log li{border-left:3px solid var(--mark);padding-left:10px;margin-bottom:7px;overflow-wrap:anywhere}
@@ -79,56 +79,3 @@ repeat(3,auto)}.board small{display:none}.board :is(td,th){padding:6px 4px}.boar
 """
 
 PUBLIC_STYLE = _HERO + _SECTIONS
-
-PUBLIC_SCRIPT = r"""
-document.body.classList.add('scripted');
-const byId=id=>document.getElementById(id);
-const address=location.href.split(/[?#]/)[0].replace(/index\.html$/,'');
-byId('verify').textContent='tessera verify '+(/^[\w:\/.%-]+$/.test(address)?address:`'${address.replace(/'/g,'%27')}'`);
-document.querySelectorAll('.copy button').forEach(button=>button.onclick=async()=>{
-const code=button.previousSibling;
-getSelection().selectAllChildren(code);
-let copied=true;
-// Browsers have no clipboard API on plain HTTP.
-try{await navigator.clipboard.writeText(code.textContent)}catch{copied=document.execCommand('copy')}
-button.textContent=copied?'Copied':'Press Ctrl+C';
-setTimeout(()=>button.textContent='Copy',2000)});
-const find=byId('find'),board=byId('leaderboard');
-if(find){
-byId('all').onclick=()=>board.classList.add('whole');
-find.oninput=()=>{
-const wanted=find.value.trim().toLowerCase();
-board.classList.toggle('whole',!!wanted);
-board.querySelectorAll('tbody tr').forEach(row=>{
-row.hidden=!(row.querySelector('bdi').textContent.toLowerCase().includes(wanted)||row.dataset.account===wanted)})}}
-const install=byId('install'),isServed=/^https?:/.test(address);
-if(install){
-const source=byId('wheel').href.replace(/'/g,'%27');
-install.textContent=install.textContent.replace(/'tessera-train @ \S+'/g,()=>`'tessera-train @ ${source}'`)}
-// A lab that is killed cannot say so. The server's clock counts, since the reader's may be wrong.
-const state=byId('state'),written=state.textContent,opened=Date.now();
-let news={state:written,updated:+document.querySelector('[name=tessera-updated]').content},ahead=0;
-function show(){
-const isSilent=Date.now()/1000-ahead-news.updated>state.dataset.limit&&!['stopped','finished'].includes(news.state);
-const shown=isSilent?'no news':news.state;
-state.textContent=shown;
-state.className='state '+(isSilent?'silent':shown);
-document.body.classList.toggle('outdated',shown!==written);
-const isReading=document.hidden||board.classList.contains('whole')||String(getSelection());
-const isBehind=!isServed||news.state!==written;
-if(!isReading&&Date.now()-opened>(isBehind?20000:300000)&&!(isServed&&isSilent))location.reload()}
-async function poll(){
-try{
-const answer=await fetch('now.json',{cache:'no-store',signal:AbortSignal.timeout(4000)});
-const served=Date.parse(answer.headers.get('Date'))/1000+ +answer.headers.get('Age');
-const found=await answer.json();
-if(served)ahead=Date.now()/1000-served;
-if(found.updated>=news.updated)news=found}
-catch{}
-show()}
-if(written!=='finished'){
-const look=()=>{if(isServed&&!document.hidden)poll();else show()};
-look();
-setInterval(look,5000);
-document.addEventListener('visibilitychange',look)}
-"""

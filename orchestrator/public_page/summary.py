@@ -17,6 +17,13 @@ NO_NEWS_S = 50
 """Readers no longer believe a page that is older than this."""
 
 
+def silent_state(state: str) -> str:
+    """Return what readers make of a page that is older than that. A driver may be killed while its run stops."""
+    if state in ("stopping", "stopped"):
+        return "stopped"
+    return "finished" if state == "finished" else "no news"
+
+
 @dataclass(frozen=True)
 class Row:
     """An account on the leaderboard. All of it follows from the signed records."""
@@ -134,7 +141,7 @@ class Summary:
     updated: float
     """Unix time in seconds."""
     state: str
-    """starting, training, paused, stopped or finished."""
+    """starting, training, paused, stopping, stopped or finished."""
     parameters: int
     total_steps: int
     step: int = 0

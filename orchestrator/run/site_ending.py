@@ -103,6 +103,8 @@ class SiteEnding:
             limit_s = min(limit_s, max(0.0, stop_grace_s() - CLEAN_UP_S))
         has_stopped = wait_for_stop(config, self._has_ended, limit_s, self._console, is_job=self._is_job)
         if not has_stopped and self._is_job and config.checkpoint.url:
+            for feature in self._features:
+                feature.cut_short()
             self._telemetry.finish("stopped", "the job was stopped")
             self._exit(EXIT_CODES["stopped"], is_saving=has_store(config))
 

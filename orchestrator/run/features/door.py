@@ -82,6 +82,11 @@ class DoorAndPage(Feature):
         if self._publisher is not None:
             self._publisher.stopping()
 
+    def cut_short(self) -> None:
+        """Keep the page from presenting its figures as final."""
+        if self._publisher is not None:
+            self._publisher.is_cut_short = True
+
     def finish(self) -> None:
         """Tell those in the queue that the run is complete."""
         self._door.finish()

@@ -80,6 +80,9 @@ class Feature:
     def stopping(self) -> None:
         """The driver begins to stop the run, and may be killed before it has ended."""
 
+    def cut_short(self) -> None:
+        """The driver has to end while its participants still stop. The report is about to be closed."""
+
     def is_saving(self) -> bool:
         """Return whether a stop has to wait on, although the participants have stopped. It may take a moment."""
         return False

@@ -29,13 +29,12 @@ from orchestrator.public_page.credit import CreditWatch
 from orchestrator.public_page.health import is_page, page_status
 from orchestrator.public_page.html import render_public_page
 from orchestrator.public_page.run_state import RunState, problems_of
-from orchestrator.public_page.summary import About, Evaluation, Joining
+from orchestrator.public_page.summary import About, Evaluation
 from orchestrator.public_page.writer import PageWriter
 from orchestrator.run.public.preflight import site_warnings
 from orchestrator.telemetry.format.changes import ShownChange
 from sharding.plan.steering import Change
 from tests.actors.steps.support.builders import commit_record
-from tests.browser import NARROW, chromium, expect, needs_chromium
 from tests.orchestrator.public_page.open_run import ADA, BEN
 from tests.orchestrator.telemetry import runs
 
@@ -76,7 +75,10 @@ def test_a_run_trains_only_while_its_steps_advance():
     assert states(replace(long_round, stages=3)) == "paused"
     assert states(long_round, event=StepPaused(2, 0, "no quorum")) == "paused"
     assert states(long_round, long_round, replace(long_round, commit=18), event=StepPaused(2, 0, "")) == "training"
-    assert states(long_round, event=RunStopping("")) == "stopped"
+    assert states(long_round, event=RunStopping("")) == "stopping"
+    assert states(long_round, long_round, replace(STATUS, phase=RunPhase.STOPPED), event=RunStopping("")) == "stopped"
+    restarted = (long_round, long_round, replace(STATUS, phase=RunPhase.STARTING), replace(long_round, commit=18))
+    assert states(*restarted, event=RunStopping("")) == "training"
     building = tuple(replace(member, state="joining") for member in STATUS.participants)
     assert states(replace(STATUS, latest=None, stages=2, participants=building)) == "starting"
     hung = RunState()
@@ -91,7 +93,7 @@ def test_a_run_trains_only_while_its_steps_advance():
 @pytest.mark.slow
 def test_a_stop_is_written_at_once_and_the_page_has_the_labs_own_release(run, monkeypatch):
     monkeypatch.setattr(publisher, "FIRST_INTERVAL_S", 3600.0)
-    written = {"starting": threading.Event(), "stopped": threading.Event()}
+    written = {"starting": threading.Event(), "stopping": threading.Event(), "stopped": threading.Event()}
     publish = PageWriter.publish
 
     def watched(self, now, *arguments, **options):
@@ -104,8 +106,9 @@ def test_a_stop_is_written_at_once_and_the_page_has_the_labs_own_release(run, mo
     sink = publisher.PagePublisher(replace(run.config, public=public), run.report, run.owner, lambda: (0, ""), print)
     assert written["starting"].wait(120)
     sink.stopping()
-    assert written["stopped"].wait(120)
+    assert written["stopping"].wait(120) and not written["stopped"].is_set()
     sink.close("stopped")
+    assert written["stopped"].is_set()
 
     joining = json.loads((run.page / "run.json").read_bytes())["joining"]
     assert f"'tessera-train @ https://lab.example/run/{joining['wheel']}'" in joining["install"]
@@ -187,6 +190,8 @@ def test_the_status_of_a_page_is_repeated_while_it_is_watched(run, monkeypatch, 
         ({}, 61, 1, "last written"),
         ({"state": "paused", "reason": "stage 0 has no machine"}, -3600, 1, "stage 0 has no machine"),
         ({"problems": ["no checkpoint"]}, -3600, 1, "no checkpoint"),
+        ({"state": "stopping"}, -3600, 1, "it is stopping"),
+        ({"state": "stopping"}, 61, 1, "it is stopped"),
         ({"state": "stopped"}, 9999, 1, "it is stopped"),
         ({"state": "finished"}, 9999, 0, "has finished"),
     ],
@@ -221,23 +226,3 @@ def test_credit_is_the_same_with_and_without_a_page(run):
         assert watches[0].leaderboard == watches[1].leaderboard
     board = watches[1].leaderboard
     assert (board.ranked, board.rows[ADA].rank, board.rows[BEN].tokens) == (2, 1, 1200)
-
-
-@needs_chromium
-@pytest.mark.slow
-@pytest.mark.connected
-def test_an_open_page_follows_the_state_and_notices_silence_and_a_phone_shows_joining_first(run):
-    now = replace(run.now, joining=Joining(line="tessera-open1-x", wheel="install/0/t.whl"), about=About(lab="Otters"))
-    writer = run.writer()
-    writer.publish(replace(now, updated=time.time() + 3600))
-    with served(run.page) as url, chromium() as browser, browser.page(url, NARROW) as tab:
-        assert f"'tessera-train @ {url}install/0/t.whl'" in tab.locator("#install").text_content()
-        assert tab.locator("section").first.get_attribute("id") == "join"
-        assert tab.evaluate("document.documentElement.scrollWidth") <= NARROW["width"]
-        expect(tab.locator("#state")).to_have_text("training")
-        writer.publish(replace(now, updated=time.time() + 3601, state="paused"))
-        tab.evaluate("poll()")
-        expect(tab.locator("#state")).to_have_text("paused")
-        writer.publish(replace(now, updated=time.time() - 55))
-        tab.reload()
-        expect(tab.locator("#state")).to_have_text("no news")

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import re
 import shutil
 import threading
 from dataclasses import replace
+from fractions import Fraction
 
 import pytest
+from rich.console import Console
 
+from actors.interface.status import ContributorStatus
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Owner
 from checkpoint.format.errors import StoreError
@@ -27,8 +31,9 @@ from orchestrator.public_page.html import MAX_ROWS, render_public_page
 from orchestrator.public_page.segments import read_segment
 from orchestrator.public_page.standings import Standings
 from orchestrator.public_page.summary import Row
-from orchestrator.shares.division import shares_of
+from orchestrator.shares.division import Share, shares_of
 from orchestrator.shares.lineage import lineage_of
+from orchestrator.shares.statement import Statement
 from orchestrator.shares.stored_runs import StoredRuns
 from sharding.plan.steering import Change
 from tests.actors.steps.support.builders import commit_record
@@ -247,6 +252,39 @@ def test_the_last_page_of_a_site_that_leaves_a_living_run_does_not_say_stopped(r
     sink.run_continues = True
     sink.close("stopped")
     assert summary(run)["state"] == "training"
+
+
+@pytest.mark.slow
+def test_a_driver_that_ends_before_its_participants_does_not_call_the_figures_final(run):
+    sink, _ = publish_until_closed(run, run.page)
+    sink.stopping()
+    sink.is_cut_short = True
+    sink.close("stopped")
+    assert summary(run)["state"] == "stopping"
+
+
+def test_a_machine_that_is_gone_does_not_compute(run):
+    members = runs.participants(4, 2, dead=1)
+    homes = tuple(
+        ContributorStatus(one.name, key, one.stage, True) for one, key in zip(members[2:], (ADA, BEN), strict=True)
+    )
+    sink, _ = publish_until_closed(run, run.page)
+    sink.status(replace(runs.status(members, 2, 100), contributors=homes))
+    sink.close()
+    assert summary(run)["online"] == {ADA: 1}
+    assert [stage["contributors"] for stage in summary(run)["stages"]] == [1, 0]
+
+
+def test_the_page_and_tessera_shares_round_a_share_alike(run):
+    """Each of three equal rows is 33.33 %, although they then do not add up to 100."""
+    run.train(1)
+    stored = StoredRuns()
+    stored.search([run.report])
+    thirds = [Share(name, training=Fraction(1, 3)) for name in ("Ada", "Ben", "Cy")]
+    console = Console(file=io.StringIO(), width=200)
+    Statement(lineage_of(stored, stored.add(run.report)), SharesConfig(), thirds, None, ()).show(console)
+    page = render_public_page(replace(run.now, leaderboard=[Row(1, ADA, "Ada", 1, 0.33333333, 1)]))
+    assert console.file.getvalue().count("33.33%") == 3 and 'data-cell="share">33.33%' in page
 
 
 def test_the_last_page_has_the_end_of_the_run(run):
