@@ -246,14 +246,13 @@ class PageWriter:
         standings = self._standings
         curves = self._state.curves
         steps, tokens, seconds = (sum(one[place] for one in curves.recent) for place in range(3))
-        trains = now.state == "training" and steps > 0 and seconds > 0
         return replace(
             now,
             problems=[*now.problems, BEHIND] if self.warning else now.problems,
             step=standings.commit,
             tokens=standings.tokens,
-            tokens_per_s=tokens / seconds if trains else None,
-            remaining_s=max(0, now.total_steps - standings.commit) * seconds / steps if trains else None,
+            tokens_per_s=tokens / seconds if seconds > 0 else None,
+            remaining_s=max(0, now.total_steps - standings.commit) * seconds / steps if steps else None,
             newest_loss=curves.newest_loss,
             loss=curves.loss(standings),
             validation=curves.validation(standings),
