@@ -7,9 +7,9 @@ so that each knows its numbers: a sealed block's nonce has the number of its fil
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import TYPE_CHECKING
 
 from checkpoint.format.errors import CheckpointError
@@ -55,22 +55,28 @@ def write_part_jointly(
         ranks: that write it.
         open_store: returns the store to write to.
         place: the part to write.
-        own: see `own_of_part`. They are removed as they are written, so that their memory becomes free.
+        own: see `own_of_part`. They are removed as they are written, so that their memory becomes free. Whoever
+            gives the part up may remove the rest, in any thread.
         seal: for whom the part is encrypted; None for a plain one.
         sizes: sizes of files, entries and blocks.
-        is_given_up: asked before each file.
+        is_given_up: asked before each slice, and after each file.
 
     Raises on all ranks what any of them meets: StoreError, DivergedError, or CheckpointError if it is given up.
     """
     sizes = sizes or WriteSizes()
-    files: deque[list[tuple[TensorSlice, Tensor]]] = deque()
+    files: list[int] = []
     writers: list[PartWriter] = []
 
     def count() -> tuple[int, set[int]]:
-        layers = {seal.layer_of(held.name) for held, _ in own} if seal else set()
-        files.extend(_in_files(own, sizes, seal))
-        own.clear()
-        return len(files), layers
+        slices = [held for held, _ in own.copy()]
+        files.extend(_in_files(slices, sizes, seal))
+        return len(files), {seal.layer_of(held.name) for held in slices} if seal else set()
+
+    def entries() -> Iterator[tuple[TensorSlice, Tensor]]:
+        while own and not is_given_up():
+            held, values = own.popleft()
+            for first, stop in split_rows(held, sizes.entry_bytes):
+                yield held.take_rows(first, stop), values[first:stop] if held.sizes else values
 
     def allot(counted: list[tuple[int, set[int]]]) -> tuple[list[int], Attempt | None]:
         layers = sorted({layer for _, of_rank in counted for layer in of_rank})
@@ -85,16 +91,17 @@ def write_part_jointly(
             writers.append(PartWriter(open_store(), place, sizes, first))
         else:
             writers.append(SealedPartWriter(open_store(), place, seal, sizes, first, attempt))
-        while files:
+        unwritten = entries()
+        for length in files:
+            writers[0].add_file(islice(unwritten, length))
             if is_given_up():
                 raise CheckpointError("it was given up")
-            writers[0].add_file(files.popleft())
         return writers[0].finish_files()
 
     try:
         return ranks.agree(write, lambda indexes: writers[0].write_index(_joined(indexes)))
     except Exception:
-        files.clear()
+        own.clear()
         for writer in writers:
             writer.abort()
             if isinstance(writer, SealedPartWriter):
@@ -102,23 +109,20 @@ def write_part_jointly(
         raise
 
 
-def _in_files(
-    own: Iterable[tuple[TensorSlice, Tensor]], sizes: WriteSizes, seal: SealTerms | None
-) -> list[list[tuple[TensorSlice, Tensor]]]:
-    """Return the entries of each data file. A sealed file has one layer."""
-    files: list[list[tuple[TensorSlice, Tensor]]] = []
+def _in_files(slices: Iterable[TensorSlice], sizes: WriteSizes, seal: SealTerms | None) -> list[int]:
+    """Return the number of entries in each data file. A sealed file has one layer."""
+    files: list[int] = []
     filled = 0
     file_layer = 0
-    for held, values in own:
+    for held in slices:
         layer = seal.layer_of(held.name) if seal else 0
         for first, stop in split_rows(held, sizes.entry_bytes):
             if not files or filled >= sizes.file_bytes or layer != file_layer:
-                files.append([])
+                files.append(0)
                 filled = 0
                 file_layer = layer
-            rows = held.take_rows(first, stop)
-            files[-1].append((rows, values[first:stop] if held.sizes else values))
-            filled += rows.nbytes
+            files[-1] += 1
+            filled += held.take_rows(first, stop).nbytes
     return files
 
 

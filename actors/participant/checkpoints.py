@@ -78,6 +78,8 @@ class RunCheckpoints:
     _marks: set[str] = field(default_factory=set)
     """The marks of holdings that are known to be in the store."""
     _marking: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _committing: set[tuple[int, effects.CommitCheckpoint]] = field(default_factory=set)
+    """The manifests that are being written, each with its attempt."""
     _begun: tuple[int, int] = NO_CHECKPOINT
     """The newest checkpoint of which this participant has begun to write a part."""
 
@@ -173,7 +175,20 @@ class RunCheckpoints:
         return replace(event, receipt=header.attached_to(event.receipt))
 
     async def commit(self, effect: effects.CommitCheckpoint) -> None:
-        """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers."""
+        """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers.
+
+        The protocol repeats what is late. In a store that hangs, each repeat would take another thread.
+        """
+        work = (self.protocol.context.saved.orders, effect)
+        if work in self._committing:
+            return
+        self._committing.add(work)
+        try:
+            await self._commit(effect)
+        finally:
+            self._committing.remove(work)
+
+    async def _commit(self, effect: effects.CommitCheckpoint) -> None:
         place = (effect.timeline, effect.commit)
         context = self.protocol.context
         state = self._protocol_state(effect.commit)

@@ -26,7 +26,7 @@ from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.pardon import Pardon
-from actors.steps.durability.last_save import last_save_s
+from actors.steps.durability.last_save import longest_stop_s
 from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ class MeshActor:
         else:
             self.leave(reason)
         setup = step_setup(self._spec)
-        return last_save_s(setup.min_timeout_s, setup.stage_bytes)
+        return longest_stop_s(setup.min_timeout_s, setup.stage_bytes)
 
     def address(self) -> str:
         """Return host:port; empty before it listens."""

@@ -71,30 +71,13 @@ class PartTakenOver(RunEvent):
 
 
 @event("checkpoint", Severity.WARNING)
-class CheckpointAbandoned(RunEvent):
-    """The next checkpoint is due before this one is complete."""
+class SaveSkipped(RunEvent):
+    """A checkpoint is due while the store is still busy with an earlier one."""
 
     commit: int
-    stages: tuple[int, ...]
-    """Stages that are not complete; none if only the manifest is missing."""
-
-    @property
-    def sentence(self) -> str:
-        numbers = ", ".join(map(str, self.stages))
-        what = f"stages {numbers} were" if len(self.stages) > 1 else f"stage {numbers} was"
-        return (
-            f"the checkpoint of commit {self.commit} is abandoned: the next one was due before "
-            f"{what if self.stages else 'its manifest was'} written. If this repeats, raise checkpoint.interval "
-            "with `tessera set`, or use a faster store"
-        )
-
-
-@event("checkpoint")
-class CheckpointSuperseded(RunEvent):
-    """The run stops before this checkpoint is complete, and writes a newer one."""
-
-    commit: int
-    template = "the checkpoint of commit {commit} is not completed, because the run stops with a newer one"
+    saving: int
+    """The commit of the earlier checkpoint."""
+    template = "the checkpoint of commit {commit} is skipped, because that of commit {saving} is still being written"
 
 
 @event("checkpoint", Severity.WARNING)

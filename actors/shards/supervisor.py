@@ -136,6 +136,7 @@ class ShardSupervisor:
         """Writes the state that is fetched from other replicas."""
         self._saving: set[effects.SaveSnapshot] = set()
         """Snapshots that the present group is writing."""
+        self._finalizing: set[effects.FinalizeStage] = set()
         self._storing: set[effects.SaveSnapshot] = set()
         """Those whose rounds this process is writing."""
         # Jobs of the training that the shards have, and whether there is none.
@@ -220,6 +221,7 @@ class ShardSupervisor:
         if self._closed or number != self._number - 1:
             return
         self._saving = set()
+        self._finalizing = set()
         is_large = pays_to_compile(trained_parameters(self._spec.model, self._spec.stage), self._spec.averaging.bits)
         if is_large and (why := await asyncio.to_thread(why_not_compiled)):
             log.warning("Numba cannot compile the rounding of averages, so NumPy does it, more slowly: %s", why)
@@ -453,6 +455,10 @@ class ShardSupervisor:
                 self._snapshot_failed(operation, "earlier snapshots are still being written")
                 return
             self._saving.add(operation)
+        if isinstance(operation, effects.FinalizeStage):
+            if operation in self._finalizing:  # in a store that hangs, each repeat would take another thread
+                return
+            self._finalizing.add(operation)
         if isinstance(operation, effects.ExportGradient):
             self._profiler.begin(averaging=True, step=operation.step)
         if isinstance(operation, effects.ApplyUpdate):
@@ -502,6 +508,8 @@ class ShardSupervisor:
             self._spawn(self._chunks.store(effect), self._number - 1)
 
     def _answer(self, operation: Operation, answer: Outcome) -> None:
+        if isinstance(operation, effects.FinalizeStage):
+            self._finalizing.discard(operation)
         if isinstance(answer, SnapshotFailed):
             self._snapshot_failed(operation, answer.reason)
         elif answer is not None:

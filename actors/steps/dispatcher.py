@@ -25,7 +25,7 @@ from actors.steps.core.shard_jobs import Payload
 from actors.steps.core.steering_rules import CLUB_LEVEL
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.local_snapshots import LocalSnapshots
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StoreAccess
+from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.roster_transfer import RosterTransfer
@@ -53,7 +53,7 @@ ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
 """Parts of which the first sees each hook before the second, and why. All others see it in any order."""
 ADMITTING = {"slot_begun", "parameters_ready", "parameters_hashed"}
 """Hooks after which messages that were kept are tried again."""
-FOUNDERS_ONLY = (CheckpointAnnounced, PartWritten, StageComplete, StoreAccess, ChangeSettings)
+FOUNDERS_ONLY = (CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess, ChangeSettings)
 MAX_OWN_MESSAGES = 100_000
 """Messages to itself within one event: more are a fault of this program."""
 

@@ -77,6 +77,7 @@ FOUNDERS_MESSAGES: tuple[type[Message], ...] = (
     durability.PartWritten,
     durability.StageComplete,
     durability.CheckpointAnnounced,
+    durability.StillSaving,
     durability.Halted,
     durability.SaveOrdered,
     durability.Validated,

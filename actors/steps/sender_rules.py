@@ -260,6 +260,7 @@ RULES: dict[type[Message], Rule | None] = {
     durability.PartWritten: _served,
     durability.StageComplete: _served,
     durability.CheckpointAnnounced: None,
+    durability.StillSaving: None,
     durability.Stopping: None,
     durability.HandingOver: None,
     durability.Halted: None,

@@ -12,6 +12,7 @@ from checkpoint.catalog import checkpoint_ids, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
 from orchestrator.export.places import find_checkpoint
+from orchestrator.simulation.runtime import numpy_shards
 from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 from orchestrator.simulation.runtime.numpy_model import CountingTokens
 from orchestrator.simulation.runtime.world import RuntimeWorld
@@ -59,6 +60,16 @@ def test_a_run_stops_after_its_patience_and_keeps_the_best_checkpoint_although_i
     assert sorted(id.commit for id in checkpoint_ids(Store.open(str(tmp_path)))) == [best, best + 7]
     assert find_checkpoint(str(tmp_path)).manifest.id.commit == best
     assert newest_good(Store.open(str(tmp_path)))[0].ends_early
+
+
+def test_a_store_that_is_slower_than_the_validations_gets_the_best_checkpoint_and_the_last(tmp_path, monkeypatch):
+    monkeypatch.setattr(numpy_shards, "WRITE_S", 1.0)
+    run = slowly(spec(2, 1, CheckpointConfig(str(tmp_path), interval=1, keep_last=1), **STOPS))
+    with RuntimeWorld(0, [1, 1], run) as world:
+        best = lowest(world)
+        finish(world)
+    assert sorted(id.commit for id in checkpoint_ids(Store.open(str(tmp_path)))) == [best, best + 7]
+    assert find_checkpoint(str(tmp_path)).manifest.id.commit == best
 
 
 def test_the_last_checkpoint_is_the_best_while_the_loss_falls(tmp_path):

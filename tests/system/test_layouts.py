@@ -67,7 +67,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one_bit_for_bit(cluster: Cluster,
     settings = [*SETTINGS, "layout.stages=2", "layout.replicas=1", "train.steps=16", "codec.name=transform"]
     store, eight = tmp_path / "watched", tmp_path / "eight" / "watched"
     saving = [f"checkpoint.url={store}", "checkpoint.interval=4", "checkpoint.keep_last=20"]
-    saving += ["emulate.tokens_per_s=500"]  # a checkpoint is abandoned if the next one is due before it is complete
+    saving += ["emulate.tokens_per_s=500"]  # a checkpoint is skipped while the one before it is being written
     whole = bench.run("simulate", [*settings, *saving], "sixteen-whole", HANGS_S)
     assert whole["totals"]["outcome"] == "finished"
     assert good(store) == [f"t0000-c{commit:010}" for commit in (16, 12, 8, 4)]

@@ -47,9 +47,10 @@ class LiveTensors:
                     self._unread -= values.nbytes
                     self._lock.notify_all()
                     return tensor_slice, values.clone()
-        if not self._copies:
+        copies = self._copies
+        if not copies:
             raise StopIteration
-        tensor_slice, read = self._copies.popleft()
+        tensor_slice, read = copies.popleft()
         return tensor_slice, read()
 
     def detach(self, patience_s: float = 0.0, folder: Path | None = None) -> None:
@@ -69,6 +70,11 @@ class LiveTensors:
         for tensor_slice, values in self._live:
             copies.append((tensor_slice, spill.keep(values)))
         self._copies = copies
+
+    def drop(self) -> None:
+        """End the tensors, and free their copies, even if the reader is stuck. The caller holds the lock."""
+        self._live = iter(())
+        self._copies = deque()
 
 
 class _Spill:

@@ -2,6 +2,10 @@
 
 A thread locks the engine between two computations, copies one tensor, and writes it. An update that comes before the
 part is complete copies the remaining tensors first. Several ranks each copy their own slices at once, and write them.
+
+The protocol begins a checkpoint only when the one before is written, or of no use any more. Such a part is given up,
+and its copy is freed before the next one is taken. Its thread may hang in the store with the buffers of a few files.
+The next part's thread waits for it, so that those do not pile up either.
 """
 
 from __future__ import annotations
@@ -10,8 +14,10 @@ import contextlib
 import json
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +87,17 @@ def saved_inventory(state: Any, *, averages: bool, moments: bool = True) -> Sequ
     return inventory if averages else without_averages(inventory)
 
 
+@dataclass(eq=False)
+class _Write:
+    """One attempt to write a part."""
+
+    tensors: LiveTensors
+    """What is still to be read of the engine, if one rank writes alone."""
+    slices: deque[tuple[TensorSlice, Any]] = field(default_factory=deque)
+    """What is still to be written of this rank's copy, if several write together."""
+    is_given_up: bool = False
+
+
 class PartSaver:
     """Writes each part in its own thread. The engine's lock is never held while the store works.
 
@@ -106,8 +123,10 @@ class PartSaver:
         self._lock = lock
         self._seal = seal
         self._own = own_state_of(engine)
-        self._tensors: dict[Key, LiveTensors] = {}
-        """Parts that are being written, with what is still to be read of the engine."""
+        self._writes: dict[Key, _Write] = {}
+        """Parts that are being written."""
+        self._in_store: set[_Write] = set()
+        """The attempts whose threads use the store, also those that were given up."""
         self._results: dict[Key, bytes | CheckpointError] = {}
         self._done = threading.Condition()
         self._has_moments = True
@@ -133,51 +152,73 @@ class PartSaver:
         """
         self._has_moments = moments
         url, timeline, commit = place
-        for key, old in list(self._tensors.items()):
-            if key[:2] != (timeline, commit):
-                self._finish(key, old, CheckpointError("the next checkpoint is due"))
+        key = (timeline, commit, part)
+        self._give_up_for(key)
         inventory = saved_inventory(self._engine, averages=averages, moments=moments)
         names = {piece.name for piece in part_of(inventory, part, parts)}
-        key = (timeline, commit, part)
-        tensors = LiveTensors(iter(()) if self._own else self._reads.named_state(names), self._lock)
-        self._tensors[key] = tensors
+        attempt = _Write(LiveTensors(iter(()) if self._own else self._reads.named_state(names), self._lock))
+        self._writes[key] = attempt
         if copy:
-            tensors.detach()
+            attempt.tensors.detach()
 
         def write_alone() -> PartReceipt:
             where = PartPlace(CheckpointId(timeline, commit), stage, part, parts, writer)
             store = Store.open(url, PATIENT, self._meter)
-            return self._drive(key, tensors, write_in_steps(store, where, inventory, tensors, seal=self._seal))
+            return _drive(attempt, write_in_steps(store, where, inventory, attempt.tensors, seal=self._seal))
 
         write: Callable[[], PartReceipt] = write_alone
         if self._own is not None:
             where = PartPlace(CheckpointId(timeline, commit), stage, part, parts, writer)
-            write = self._begin_jointly(url, where, inventory, lambda: self._tensors.get(key) is not tensors)
+            write = self._begin_jointly(url, where, inventory, attempt)
+        threading.Thread(target=self._work, args=(key, attempt, write), name="checkpoint", daemon=True).start()
 
-        def work() -> None:
-            result: bytes | CheckpointError
-            try:
-                result = encode(write())
-            except Exception as error:  # an error of any store library costs this part, and nothing else
-                result = CheckpointError(describe(error))
-            self._finish(key, tensors, result)
+    def _give_up_for(self, newer: Key) -> None:
+        """Free the copies of the parts of other commits, and that of an earlier attempt at the same part."""
+        with self._done:
+            for key, attempt in list(self._writes.items()):
+                if key[:2] == newer[:2] and key != newer:
+                    continue
+                del self._writes[key]
+                attempt.is_given_up = True
+                attempt.tensors.drop()
+                attempt.slices.clear()
+                if key != newer:
+                    self._results[key] = CheckpointError("its part was not written before the next checkpoint began")
+            self._done.notify_all()
 
-        threading.Thread(target=work, name="checkpoint", daemon=True).start()
+    def _work(self, key: Key, attempt: _Write, write: Callable[[], PartReceipt]) -> None:
+        with self._done:
+            self._done.wait_for(lambda: attempt.is_given_up or not any(one.is_given_up for one in self._in_store))
+            if attempt.is_given_up:
+                return
+            self._in_store.add(attempt)
+        result: bytes | CheckpointError
+        try:
+            result = encode(write())
+        except Exception as error:  # an error of any store library costs this part, and nothing else
+            result = CheckpointError(describe(error))
+        with self._done:
+            self._in_store.remove(attempt)
+            if not attempt.is_given_up:
+                del self._writes[key]
+                self._results[key] = result
+            self._done.notify_all()
 
     def _begin_jointly(
-        self, url: str, where: PartPlace, inventory: Sequence[SliceLike], is_given_up: Callable[[], bool]
+        self, url: str, where: PartPlace, inventory: Sequence[SliceLike], attempt: _Write
     ) -> Callable[[], PartReceipt]:
         """Copy this rank's slices of a part, and return what writes them."""
         assert self._own is not None
         ranks = open_exchange(self._own)
         pieces = part_of(inventory, where.part, where.parts)
         copied = self._own.copy(where.id.commit, {piece.name for piece in pieces}, for_checkpoint=True)
-        slices = own_of_part(where, inventory, copied)
+        slices = attempt.slices = own_of_part(where, inventory, copied)
         # The ranks divide the limit of traffic as they divide the bytes, so that all of them end at the same time.
         share = max(1, sum(piece.nbytes for piece, _ in slices)) / max(1, sum(piece.nbytes for piece in pieces))
         meter = self._meter.share(share) if self._meter else None
-        return lambda: write_part_jointly(
-            ranks, lambda: Store.open(url, PATIENT, meter), where, slices, self._seal, is_given_up=is_given_up
+        open_store = partial(Store.open, url, PATIENT, meter)
+        return partial(
+            write_part_jointly, ranks, open_store, where, slices, self._seal, is_given_up=lambda: attempt.is_given_up
         )
 
     def contribute(self, part: int, parts: int, *, averages: bool = True, moments: bool = True) -> None:
@@ -189,43 +230,37 @@ class PartSaver:
         for _ in self._engine.named_state(names):
             pass
 
-    def _drive(self, key: Key, tensors: LiveTensors, steps: Generator[bool, None, PartReceipt]) -> PartReceipt:
-        while self._tensors.get(key) is tensors:
-            try:
-                next(steps)
-            except StopIteration as end:
-                receipt: PartReceipt = end.value
-                return receipt
-            time.sleep(PAUSE_S)
-        steps.close()
-        raise CheckpointError("it was given up")
-
     def detach(self) -> None:
         """Copy what is not written yet. The caller holds the lock and is about to change the engine."""
-        for tensors in list(self._tensors.values()):
-            tensors.detach(folder=self.spill_folder)
+        for attempt in list(self._writes.values()):
+            attempt.tensors.detach(folder=self.spill_folder)
 
     def detach_moments(self) -> None:
         """Do the same before an inner step, which changes nothing else of a checkpoint."""
         if self._has_moments:
             self.detach()
 
-    def _finish(self, key: Key, tensors: LiveTensors, result: bytes | CheckpointError) -> None:
-        with self._done:
-            if self._tensors.get(key) is tensors:
-                del self._tensors[key]
-                self._results[key] = result
-                self._done.notify_all()
-
     def wait(self, timeline: int, commit: int, part: int) -> bytes:
         """Wait until a part is written, and return its receipt. Raises CheckpointError."""
         key = (timeline, commit, part)
         with self._done:
-            self._done.wait_for(lambda: key in self._results or key not in self._tensors)
+            self._done.wait_for(lambda: key in self._results or key not in self._writes)
             result = self._results.pop(key, CheckpointError("it was never begun"))
         if isinstance(result, CheckpointError):
             raise result
         return result
+
+
+def _drive(attempt: _Write, steps: Generator[bool, None, PartReceipt]) -> PartReceipt:
+    while not attempt.is_given_up:
+        try:
+            next(steps)
+        except StopIteration as end:
+            receipt: PartReceipt = end.value
+            return receipt
+        time.sleep(PAUSE_S)
+    steps.close()
+    raise CheckpointError("it was given up")
 
 
 def finalize_parts(

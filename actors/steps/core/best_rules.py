@@ -15,10 +15,9 @@ from actors.steps.core.step_state import StepContext
 from checkpoint.format.best_step import MAX_LOSS, BestStep
 
 
-def may_become_best(context: StepContext) -> bool:
-    """Whether the step under way validates the newest commit in a run that keeps its best checkpoint."""
+def may_become_best(context: StepContext, step: int) -> bool:
+    """Whether a step validates the commit before it, in a run that keeps its best checkpoint."""
     setup = context.setup
-    step = context.step
     if not setup.train.tracks_best or setup.codec_steps.prepares(step):
         return False
     return is_due(setup.validate_every, setup.codec_steps.updates_before(step), planned_length(setup, step, saves=True))

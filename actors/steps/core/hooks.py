@@ -84,6 +84,9 @@ class Hooks:
     def plan_adopted(self) -> None:
         """`context.plan` has the leader's newest plan."""
 
+    def commit_prepared(self, length: int) -> None:
+        """This member is about to tell the leader that it can commit a round of `length` steps."""
+
     def shards_built(self) -> None:
         """New shards are there. They may not hold the newest commit yet."""
 

@@ -223,6 +223,8 @@ class SavedStates:
     them again."""
     validated: tuple[int, float] = field(default=(-1, math.inf), kw_only=True)
     """The `step_id` and the loss of the newest validation that the leader has told of."""
+    assigned: tuple[int, int] = field(default=NO_CHECKPOINT, kw_only=True)
+    """The newest checkpoint whose writers are chosen."""
     announced: tuple[int, int] = field(default=NO_CHECKPOINT, kw_only=True)
     """The newest checkpoint that was announced to a member which has no store to look for it."""
 

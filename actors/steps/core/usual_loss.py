@@ -43,7 +43,7 @@ def remember(context: StepContext, history: LossHistory, record: CommitRecord) -
     """Add the losses of a commit to a history, and drop those that no rollback will need."""
     _add(history, record)
     setup = context.setup
-    commits = [context.saved.newest_checkpoint[1]]
+    commits = [context.saved.newest_checkpoint[1], context.saved.assigned[1]]
     for interval in filter(None, (setup.snapshot_interval, setup.checkpoint_interval)):
         commits += [(record.commit // interval - back) * interval for back in range(_EARLIER_SAVES)]
     history.keep(record.commit, commits)

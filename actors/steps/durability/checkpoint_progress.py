@@ -17,6 +17,8 @@ class CheckpointProgress:
     """This participant's stage."""
     asked: set[int] = field(default_factory=set)
     """Parts that this participant's shards write."""
+    waiting: set[int] = field(default_factory=set)
+    """Those of them that begin only when the shards have written their part of an earlier checkpoint."""
     mine: dict[int, bytes] = field(default_factory=dict)
     """Parts that they have written -> receipt."""
     parts: dict[int, bytes] = field(default_factory=dict)
@@ -33,8 +35,6 @@ class CheckpointProgress:
     """Whether this participant has asked for the manifest to be written."""
     told: dict[int, set[str]] = field(default_factory=dict)
     """In a large mesh: part -> those that have been told of it."""
-    for_stop: bool = False
-    """Whether the checkpoint is written because the run stops, not because its interval has passed."""
     began: float = 0.0
     """When this participant began to write or to watch the checkpoint, by the protocol's clock."""
     is_interrupted: bool = False

@@ -5,13 +5,16 @@ SavePart ─> PartWritten (to the stage) ─> all parts: FinalizeStage ─> Stag
 
 The first reachable replica finalizes the stage, and the first reachable holder of the commit writes the manifest. If it
 fails, the next one repeats that, which does no harm. The part of a lost replica is written by another one that still
-holds the commit. A checkpoint that is incomplete when the next one is due is abandoned. Receipts are opaque here.
+holds the commit. Receipts are opaque here.
+
+A checkpoint that is being written is finished, and those that are due meanwhile are skipped. One that the run waits
+for, such as its last one, is not: each writer begins its part of that when it has written the earlier one.
 
 Only participants that can use the store get any of this work: see `store_access.py`. One whose store has failed keeps
 trying its part, but others do not wait for it.
 
-This file decides when a checkpoint begins and ends. `checkpoint_writers.py` says who can write it, `part_writing.py`
-asks the shards for parts, and `known_checkpoints.py` learns which checkpoints exist.
+This file begins and ends a checkpoint. `checkpoint_schedule.py` says when one is due, `checkpoint_writers.py` who can
+write it, `part_writing.py` asks the shards for parts, and `known_checkpoints.py` learns which checkpoints exist.
 """
 
 from __future__ import annotations
@@ -22,28 +25,32 @@ from collections.abc import Iterable
 from functools import partial
 
 from actors.run_events.checkpoints import (
-    CheckpointAbandoned,
     CheckpointDelayed,
     CheckpointNotWritten,
-    CheckpointSuperseded,
     StageWithoutStore,
     StoreFailed,
 )
-from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
+from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.flow_orders import CROWD_LEVEL
 from actors.steps.core import effects, events
-from actors.steps.core.best_rules import may_become_best
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.named_manifests import known_manifests
 from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import without_store, writers
 from actors.steps.durability.checkpoint_progress import CheckpointProgress
+from actors.steps.durability.checkpoint_schedule import CheckpointSchedule
 from actors.steps.durability.checkpoint_writers import CheckpointWriters
 from actors.steps.durability.known_checkpoints import KnownCheckpoints
-from actors.steps.durability.last_save import last_save_s
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, SaveOrdered, StageComplete, Validated
+from actors.steps.durability.last_save import SAVES_AT_END, last_save_s
+from actors.steps.durability.messages import (
+    CheckpointAnnounced,
+    PartWritten,
+    SaveOrdered,
+    StageComplete,
+    StillSaving,
+    Validated,
+)
 from actors.steps.durability.part_writing import PartWriting
 from checkpoint.compat.moved import deprecated, moved_name
 
@@ -54,6 +61,7 @@ UPLOAD_BYTES_PER_S = 1e7
 UPLOAD_PATIENCE = 3.0
 """One whose own part is under way suspects nobody for this many times the wait for a last checkpoint."""
 MAX_EARLY = 256
+MAX_UNFINISHED = 4
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
 
@@ -74,13 +82,16 @@ class CheckpointSaver(Part):
         self._writers = CheckpointWriters(context)
         self._parts = PartWriting(context, self._writers)
         self._known = KnownCheckpoints(context)
+        self._schedule = CheckpointSchedule(context)
         self._due: CheckpointProgress | None = None
         """The checkpoint of the newest step, whenever this participant's part can only be written later."""
         self._now: CheckpointProgress | None = None
+        self._earlier: deque[CheckpointProgress] = deque(maxlen=MAX_UNFINISHED)
+        """Checkpoints before `_now` that are completed if their parts arrive. Nobody takes over work for them."""
+        self._follows_another = NO_CHECKPOINT
+        """The newest checkpoint that has begun before the one before it was complete."""
         self._reorder_buffer: deque[tuple[str, PartWritten | StageComplete]] = deque(maxlen=MAX_EARLY)
         """Messages about a checkpoint that has not begun here."""
-        self._assigned = NO_CHECKPOINT
-        """The newest checkpoint whose writers are chosen."""
         self._watched: CheckpointProgress | None = None
         """The newest checkpoint of which this participant writes no part."""
         self._order_at = -math.inf
@@ -102,11 +113,15 @@ class CheckpointSaver(Part):
             self._writers.failed_at.clear()
         if change.rolled_back or change.stage_changed:
             self._parts.abandon_all()
+            self._earlier.clear()
             self.forget()
         if self._due is not None and not self._context.may_exist(self._due.place):
             self._due = None
         if change.next_step:
-            self._plan(change.decision)
+            self._due = None
+            self._parts.skip_waiting(self._now)
+            if self._schedule.begins(change.decision):
+                self._assign(writers(self._context, change.decision.holders))
             if self._lists_again:
                 self._lists_again = False
                 self._context.out.append(effects.ListCheckpoints())
@@ -140,29 +155,39 @@ class CheckpointSaver(Part):
                 context.notify(StageWithoutStore(self._writers.why_impossible(stages)))
         self.peers_changed()
 
-    def _plan(self, decision: Decision) -> None:
+    def commit_prepared(self, length: int) -> None:
+        """Let the leader know if this participant still works on a checkpoint."""
+        places = self._parts.under_way
+        now = self._now
+        if now is not None and (now.sealing or now.committing) and not self._is_over(now):
+            places.add(now.place)
+        if places:
+            self._schedule.report(max(places)[1], length)
+
+    @on_message(StillSaving)
+    def still_saving(self, peer: str, message: StillSaving) -> None:
+        """The next checkpoint may have to be skipped."""
+        self._schedule.receive(peer, message)
+
+    def _is_over(self, progress: CheckpointProgress) -> bool:
+        """Whether a checkpoint exists or cannot be completed. A lost node does not bring its part back."""
+        saved = self._context.saved
+        is_lost = progress.is_interrupted and self._context.setup.checkpoint.is_on_nodes
+        return is_lost or progress.place <= max(saved.newest_checkpoint, saved.failed_checkpoint)
+
+    def limit_s(self, uplinks: Iterable[float] = ()) -> float:
+        """Return how long the run waits for the checkpoint of the newest commit; see `last_save_s`."""
         context = self._context
-        setup = self._context.setup
-        commit = decision.step
-        record = decision.record
-        length = len(record.local_steps.losses) if record is not None and record.local_steps is not None else 1
-        due = setup.checkpoint_interval > 0 and record is not None and commit > setup.first_commit
-        # A leader that knew of no store has let its round pass the commit that was due.
-        is_needed = commit == context.last_step or may_become_best(context)
-        is_needed |= any(one.step == commit - length for one in decision.changes)  # or a resume would undo it
-        due = due and (is_due(setup.checkpoint_interval, commit - length + 1, length) or is_needed)
-        self._due = None
-        if due and (is_needed or not self._is_being_copied):
-            self._assign(writers(context, decision.holders))
+        is_second = self._follows_another == self._place(context.step) or self._schedule.earlier_save() is not None
+        seconds = last_save_s(context.setup.min_timeout_s, context.setup.stage_bytes, uplinks)
+        return SAVES_AT_END * seconds if is_second else seconds
 
     @property
     def _is_being_copied(self) -> bool:
-        """Whether a checkpoint only waits for its keepers. On a slow link, each next one would never get further."""
+        """Whether a checkpoint only waits for its keepers, and has not taken too long for that."""
         context = self._context
         now = self._now
-        if now is None or not context.setup.checkpoint.keepers or now.place <= context.saved.failed_checkpoint:
-            return False
-        if now.is_interrupted and context.setup.checkpoint.is_on_nodes:  # a lost node does not bring its part back
+        if now is None or not context.setup.checkpoint.keepers or self._is_over(now):
             return False
         return len(now.stages) == context.setup.stages and context.now - now.began < self._copy_s
 
@@ -170,16 +195,19 @@ class CheckpointSaver(Part):
     def _copy_s(self) -> float:
         return last_save_s(self._context.setup.min_timeout_s, self._context.setup.stage_bytes)
 
-    def _assign(self, holders: dict[str, int], *, for_stop: bool = False) -> None:
+    def _assign(self, holders: dict[str, int]) -> None:
         """These participants write the checkpoint of the step under way, unless that is impossible."""
         context = self._context
         place = self._place(self._context.step)
-        self._assigned = place
+        context.saved.assigned = place
+        begun = filter(None, (self._now, self._watched))
+        if any(progress.place < place and not self._is_over(progress) for progress in begun):
+            self._follows_another = place
         if why := self._writers.why_impossible(holders):
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
             context.notify(CheckpointNotWritten(context.step, why))
         else:
-            self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1), for_stop=for_stop)
+            self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
             is_held = context.setup.spares_disks and context.setup.layout.holders_of(context.me.stage)
             self._due.moments = not (is_held and context.decision.level >= CROWD_LEVEL)
 
@@ -187,10 +215,11 @@ class CheckpointSaver(Part):
         """Write a checkpoint of the newest commit, unless one was due anyway. All members must know the same view."""
         context = self._context
         place = self._place(self._context.step)
-        if not context.setup.checkpoint_interval or place == self._assigned or place <= context.saved.newest_checkpoint:
-            self._advance()  # a stop does not wait for the last validation
+        is_due = place == context.saved.assigned or place <= context.saved.newest_checkpoint
+        if is_due or not context.setup.checkpoint_interval:
+            self._advance(self._now)  # a stop does not wait for the last validation
             return
-        self._assign(writers(context, (member.peer_id for member in context.view.members)), for_stop=True)
+        self._assign(writers(context, (member.peer_id for member in context.view.members)))
         self._begin()
 
     def order(self, holders: Iterable[str]) -> bool:
@@ -200,7 +229,7 @@ class CheckpointSaver(Part):
         now = next((one for one in (self._now, self._watched) if one is not None and one.place == place), None)
         if place <= context.saved.newest_checkpoint:
             return True
-        is_begun = place == self._assigned and place > context.saved.failed_checkpoint
+        is_begun = place == context.saved.assigned and place > context.saved.failed_checkpoint
         is_stuck = now is None or now.is_interrupted or context.now - now.began > self._copy_s
         if now is not None:  # a leader that has restarted was not told of the holders that were lost before
             is_stuck |= not now.holders.keys() <= context.peers.reachable
@@ -229,12 +258,12 @@ class CheckpointSaver(Part):
         if not (context.setup.orders_checkpoints and is_leaders):
             context.ignore("an order for a checkpoint that is not the leader's")
         elif context.setup.checkpoint_interval:
-            self.forget()
+            self._set_aside()
             context.saved.orders += 1
             context.out.append(effects.ListCheckpoints())  # it may be complete, and its announcement lost
             self._writers.failed_at.clear()
             context.saved.failed_checkpoint = NO_CHECKPOINT
-            self._assign(writers(context, message.holders), for_stop=True)
+            self._assign(writers(context, message.holders))
             self._begin()
 
     def _begin(self) -> None:
@@ -269,7 +298,7 @@ class CheckpointSaver(Part):
             due.began = context.now
             return
         if due is not self._now:
-            self._give_up(due)
+            self._set_aside()
             self._now = due
             due.began = context.now
             self._await("parts")
@@ -324,7 +353,7 @@ class CheckpointSaver(Part):
         now.turn += 1
         now.sealing = now.committing = False
         self._await("stages")
-        self._advance()
+        self._advance(self._now)
 
     def _is_uploading(self, now: CheckpointProgress) -> bool:
         """Whether the writers are merely slow. A second upload of a part would then slow all of them down.
@@ -350,6 +379,7 @@ class CheckpointSaver(Part):
         self._parts.abandon_all()
         if self._now is not None:
             self._now.asked = set(self._now.mine)
+            self._now.waiting.clear()
             self._now.failures = 0
             self._now.sealing = self._now.committing = False
         if lost is None or me not in lost.holders or lost.writers.index(me) in lost.mine:
@@ -360,14 +390,15 @@ class CheckpointSaver(Part):
             if peer in context.peers.reachable and peer != me:
                 context.send(peer, word)
 
-    def _give_up(self, newer: CheckpointProgress) -> None:
-        """Abandon an incomplete checkpoint."""
-        if self._now is not None and newer.for_stop:
-            self._context.notify(CheckpointSuperseded(self._now.place[1]))
-        elif self._now is not None:
-            missing = tuple(stage for stage in range(self._context.setup.stages) if stage not in self._now.stages)
-            self._context.notify(CheckpointAbandoned(self._now.place[1], missing))
+    def _set_aside(self) -> None:
+        """Make way for the checkpoint of the newest commit. An earlier one can still be completed."""
+        now = self._now
+        if now is not None and now.place[1] < self._context.step and not self._is_over(now):
+            self._earlier.append(now)
         self.forget()
+
+    def _progress_of(self, place: tuple[int, int]) -> CheckpointProgress | None:
+        return next((one for one in (self._now, *self._earlier) if one is not None and one.place == place), None)
 
     def forget(self) -> None:
         """Forget the checkpoint under way."""
@@ -377,11 +408,10 @@ class CheckpointSaver(Part):
 
     # Completing
 
-    def _advance(self) -> None:
+    def _advance(self, now: CheckpointProgress | None) -> None:
         """Finalize the stage, or write the manifest, if it is this participant's turn."""
         context = self._context
-        now = self._now
-        if now is None:
+        if now is None or (now is not self._now and self._is_over(now)):
             return
         is_complete = len(now.stages) == context.setup.stages
         if now.written and now.stage not in now.stages:
@@ -403,27 +433,35 @@ class CheckpointSaver(Part):
 
     @on_message(Validated)
     def validated(self, peer: str, message: Validated) -> None:
-        """Remember the loss for the manifest."""
+        """Remember the loss for the manifest. The leader waits for this checkpoint, so it cannot be skipped."""
         context = self._context
         if (peer, message.step_id) != (context.leader.peer_id, context.step_id):
             context.ignore("a validation loss that is not the leader's, or of another step")
             return
         context.saved.validated = message.step_id, message.loss
-        self._advance()
+        if self._schedule.awaits_validation:
+            self._assign(writers(context, context.decision.holders))
+            self._begin()
+        self._advance(self._now)
 
     # What is done here
 
     @on_event(events.PartSaved)
     def part_saved(self, event: events.PartSaved) -> None:
         """The shards have written a part."""
-        self._parts.saved(self._now, event)
+        self._parts.saved(self._progress_of((event.timeline, event.commit)), event)
+        self._parts.write_waiting(self._now)
+
+    def checkpoints_changed(self) -> None:
+        """No part waits any longer for one of a checkpoint that exists or has failed."""
+        self._parts.write_waiting(self._now)
 
     @on_event(events.StageFinalized)
     def stage_sealed(self, event: events.StageFinalized) -> None:
         """This stage is complete in the store."""
-        if self._now is not None and (event.timeline, event.commit) == self._now.place:
-            self._now.sealing = False
-            self._context.send_members(StageComplete(*self._now.place, self._now.stage, event.receipt))
+        if progress := self._progress_of((event.timeline, event.commit)):
+            progress.sealing = False
+            self._context.send_members(StageComplete(*progress.place, progress.stage, event.receipt))
 
     @on_event(events.CheckpointCommitted)
     def committed(self, event: events.CheckpointCommitted) -> None:
@@ -440,6 +478,7 @@ class CheckpointSaver(Part):
         alone = True
         self._writers.failed_at[me] = event.commit
         self._parts.abandon(place)
+        self._parts.write_waiting(now)
         if now is not None and place == now.place:
             now.sealing = now.committing = False
             now.failures += 1
@@ -462,17 +501,16 @@ class CheckpointSaver(Part):
             return
         now = self._now
         place = (message.timeline, message.commit)
-        if now is None or place != now.place:
+        progress = self._progress_of(place)
+        if progress is None:
             if place > max(now.place if now is not None else (-1, -1), self._context.saved.newest_checkpoint):
                 self._reorder_buffer.append((peer, message))
-                if now is not None and self._context.setup.checkpoint.is_on_nodes:
-                    now.is_interrupted = True  # the sender has given it up, and may have been due to complete it
             self._context.ignore("progress of another checkpoint")
         elif isinstance(message, PartWritten):
-            self._saved(now, peer, message)
+            self._saved(progress, peer, message)
         elif 0 <= message.stage < self._context.setup.stages:
-            now.stages[message.stage] = message.receipt
-        self._advance()
+            progress.stages[message.stage] = message.receipt
+        self._advance(progress or now)
 
     def _saved(self, now: CheckpointProgress, peer: str, message: PartWritten) -> None:
         """A replica of this stage has written a part, or a holder has lost the commit."""
@@ -487,7 +525,7 @@ class CheckpointSaver(Part):
             if self._writers.failed_at.get(peer, math.inf) < message.commit:
                 del self._writers.failed_at[peer]
                 self._parts.take_over(self._now)
-            if now.written:
+            if now.written and now is self._now:
                 self._context.timeouts.done(self._context.now, ("save",))
                 self._await("stages")
 
@@ -499,7 +537,7 @@ class CheckpointSaver(Part):
             self._writers.failed_at[peer] = message.commit
             if message.alone or self._writers.doubts_failure(peer, message.commit):
                 self._parts.take_over(self._now)
-                self._advance()
+                self._advance(self._now)
                 return
         if not self._known.is_news(message):
             return
@@ -547,7 +585,7 @@ class CheckpointSaver(Part):
             return
         self._report_progress(now)
         self._parts.take_over(self._now)
-        self._advance()
+        self._advance(self._now)
 
     def _report_progress(self, now: CheckpointProgress) -> None:
         for part in sorted(now.mine):

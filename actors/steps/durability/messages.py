@@ -51,6 +51,19 @@ class CheckpointAnnounced(Message):
 
 
 @dataclass(frozen=True)
+class StillSaving(Message):
+    """From a writer to the leader, and from there to all: a checkpoint is due while an earlier one is being written."""
+
+    members_only = True
+
+    timeline: int
+    commit: int
+    """The commit that the step under way leads to."""
+    saving: int
+    """The commit of the earlier checkpoint."""
+
+
+@dataclass(frozen=True)
 class Stopping(Message):
     """To all, repeatedly: a user has asked the sender to stop the run with a last checkpoint."""
 

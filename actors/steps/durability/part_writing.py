@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.run_events.checkpoints import PartTakenOver
+from actors.run_events.checkpoints import PartTakenOver, SaveSkipped
 from actors.steps.core import effects, events
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store
@@ -24,7 +24,13 @@ class PartWriting:
         self._written: dict[tuple[int, int], tuple[effects.SavePart, float, bytes]] = {}
         """For each stage and part, the last one that was written here, with its time and its receipt."""
         self._writing: dict[tuple[int, int, int], effects.SavePart] = {}
-        """What the shards of a hosted run are writing, by timeline, commit and part. A new order waits for that."""
+        """What the shards are writing, by timeline, commit and part. A new order in a hosted run waits for that."""
+
+    @property
+    def under_way(self) -> set[tuple[int, int]]:
+        """The checkpoints of which the shards write a part, without those that exist or have failed."""
+        saved = self._context.saved
+        return {key[:2] for key in self._writing if key[:2] > max(saved.newest_checkpoint, saved.failed_checkpoint)}
 
     def abandon_all(self) -> None:
         """Stop waiting for the shards, which no longer hold what they were writing."""
@@ -35,18 +41,39 @@ class PartWriting:
         self._writing = {key: one for key, one in self._writing.items() if key[:2] != place}
 
     def write(self, now: CheckpointProgress, part: int) -> None:
-        """Ask the shards for a part, unless they are writing it or have written the same one recently."""
+        """Ask the shards for a part, unless they are writing it or have written the same one recently.
+
+        They keep a copy of the state for one checkpoint only. So the part waits while they write an earlier one.
+        """
         now.asked.add(part)
+        now.waiting.discard(part)
         context = self._context
         effect = effects.SavePart(*now.place, part, len(now.writers), context.ends_early_at(now.place[1]), now.moments)
         earlier, written_at, receipt = self._written.get((now.stage, part), (None, 0.0, b""))
         if earlier == effect and context.now < written_at + REWRITE_S:
             now.mine[part] = receipt
             self.report(now, part)
-        elif (*now.place, part) not in self._writing:
+        elif self.under_way - {now.place}:
+            now.waiting.add(part)
+        elif (*now.place, part) not in self._writing or not context.setup.orders_checkpoints:
             context.out.append(effect)
-            if context.setup.orders_checkpoints:
-                self._writing[*now.place, part] = effect
+            self._writing = {key: one for key, one in self._writing.items() if key[:2] == now.place}
+            self._writing[*now.place, part] = effect
+
+    def write_waiting(self, now: CheckpointProgress | None) -> None:
+        """Begin the parts that have waited for an earlier checkpoint, if the shards still hold their commit."""
+        held = self._context.held
+        if now is not None and held.commit == now.place[1] and held.applying is None:
+            for part in sorted(now.waiting - now.parts.keys()):
+                self.write(now, part)
+
+    def skip_waiting(self, now: CheckpointProgress | None) -> None:
+        """The run goes on, so parts that still wait can never be written."""
+        if now is None:
+            return
+        if now.waiting - now.parts.keys() and self.under_way:
+            self._context.notify(SaveSkipped(now.place[1], max(self.under_way)[1]))
+        now.waiting.clear()
 
     def write_again(self, now: CheckpointProgress) -> None:
         """Repeat the parts that were left to others after a failure, since their stores may have failed, too."""
@@ -75,7 +102,8 @@ class PartWriting:
     def saved(self, now: CheckpointProgress | None, event: events.PartSaved) -> None:
         """Note a part that the shards have written, and report it if it belongs to the checkpoint under way."""
         context = self._context
-        if effect := self._writing.pop((event.timeline, event.commit, event.part), None):
+        effect = self._writing.pop((event.timeline, event.commit, event.part), None)
+        if effect is not None and context.setup.orders_checkpoints:
             self._written[context.me.stage, event.part] = effect, context.now, event.receipt
         if now is None or (event.timeline, event.commit) != now.place:
             return

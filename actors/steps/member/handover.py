@@ -17,7 +17,6 @@ from actors.steps.core.events import Interrupted
 from actors.steps.core.part import on_message
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.durability.last_save import last_save_s
 from actors.steps.durability.messages import HandingOver
 from actors.steps.durability.pause_snapshots import PauseSnapshots
 from actors.steps.member.interruption import PASSES_S, Interruption
@@ -76,5 +75,5 @@ class Handover(Interruption):
         if len(served) == setup.stages:
             self._whole_at = now
             self._saver.save_now()
-        is_late = now >= self._saving_since + last_save_s(setup.min_timeout_s, setup.stage_bytes)
+        is_late = now >= self._saving_since + self._saver.limit_s()
         return not is_late and now < self._whole_at + MISSING_HEARTBEATS * setup.heartbeat_s

@@ -310,4 +310,5 @@ class PlanFollower(Part):
         self._ready = report
         self._heartbeats = 0
         context.plan.reported = report
+        context.everyone.commit_prepared(order.length)
         context.send(context.leader.peer_id, report)

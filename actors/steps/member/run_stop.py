@@ -180,7 +180,7 @@ class RunStop(Part):
         setup = self._context.setup
         context.timeouts.after(context.now, ("stop",), setup.heartbeat_s, "")
         timeouts = (context.now - self._since) / setup.min_timeout_s
-        limit = last_save_s(setup.min_timeout_s, setup.stage_bytes) / setup.min_timeout_s
+        limit = self._saver.limit_s() / setup.min_timeout_s
         if not self._is_asked:  # the others' Abort may be lost
             if self._askers.keys() <= context.peers.gone.keys() or timeouts > limit + 1:
                 context.fail(self._reason, stopped=True, tell=False)

@@ -22,7 +22,7 @@ from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import MeshStatus, RunPhase, VoteStatus
 from actors.run_events.nodes import GoingOnWithout
 from actors.run_events.run_end import RESTART
-from actors.steps.durability.last_save import last_save_s
+from actors.steps.durability.last_save import longest_stop_s
 from orchestrator.run.elastic.observation import (
     Action,
     Fail,
@@ -60,7 +60,7 @@ class Recovery:
         setup = step_setup(spec)
         self._stages = spec.layout.stages
         self._stuck_s = STUCK_S + max(setup.stage_bytes) / STUCK_BYTES_PER_S
-        self._save_s = last_save_s(setup.min_timeout_s, setup.stage_bytes) + STOP_S
+        self._save_s = longest_stop_s(setup.min_timeout_s, setup.stage_bytes) + STOP_S
         self._may_lose_stage = spec.train.on_stage_lost != LostStagePolicy.STOP
         self.why_restarting = ""
         """Empty unless the run is being stopped for a restart."""

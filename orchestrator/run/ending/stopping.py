@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from actors.interface.spec import MIN_TIMEOUT_S, stage_bytes
-from actors.steps.durability.last_save import last_save_s
+from actors.steps.durability.last_save import longest_stop_s
 from orchestrator.config.run_config import RunConfig
 from sharding.plan.partition import partition
 
@@ -24,7 +24,7 @@ def last_checkpoint_limit_s(config: RunConfig) -> float:
     layout = config.layout
     timeout_s = MIN_TIMEOUT_S[config.mesh.profile]
     stages = partition(model, layout.stages, layout.layers_per_stage) if model.vocab_size else ()
-    return last_save_s(timeout_s, [stage_bytes(model, stage) for stage in stages]) + timeout_s
+    return longest_stop_s(timeout_s, [stage_bytes(model, stage) for stage in stages]) + timeout_s
 
 
 def wait_for_stop(

@@ -46,6 +46,7 @@ from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
 from sharding.sections import Sections
+from tests.actors.shards.tensor_bytes import live_tensor_bytes
 from tests.sharding.support.custom_optimizers import custom_sections, registered
 from tests.sharding.support.ranks import end_rank
 
@@ -296,6 +297,24 @@ class Rank:
         loaded = [shard.execute(effects.LoadSnapshot(0, commit)) and digests(engine) for commit in range(2)]
         return {"answers": answers, "saved": [before, after], "loaded": loaded}
 
+    def blocked(self, layout):
+        """Begin 20 parts in a store that blocks. Return by how much this rank's tensors have grown."""
+        spec = with_store(participant(f"adamw/{layout}", self.world_size, self.folder / "blocked" / layout), "plain")
+        engine = self.engine(spec)
+        self.train(engine, 0)  # the optimizer allocates its state
+        shard = Shard(spec, self.rank, engine)
+        state_bytes = sum(4 * int(np.prod(one.shape)) for one in engine.state_inventory())
+        answers = threading.Event()
+        put = Store.put
+        before = live_tensor_bytes()
+        with mock.patch.object(Store, "put", lambda *given: answers.wait() and put(*given)):
+            for number in range(20):
+                shard.execute(effects.SavePart(0, number, 0, 1))
+            grown = live_tensor_bytes() - before
+            answers.set()
+            answer = shard.finish(effects.SavePart(0, 19, 0, 1))
+        return {"copies": grown / state_bytes, "answer": type(answer).__name__}
+
 
 def main():
     rank, world_size, folder, *cases = sys.argv[1:]
@@ -308,6 +327,7 @@ def main():
         for before, case in zip(["", *cases], cases, strict=False):
             found[case] = worker.case(case, before if before.split("/")[0] == case.split("/")[0] else "")
         found["faults"] = {layout: worker.faults(layout) for layout in ("zero1", "tensor")}
+        found["blocked"] = {layout: worker.blocked(layout) for layout in ("zero1", "tensor")}
         found["stalled"] = worker.stalled()
         found["beside"] = worker.beside_training()
     (worker.folder / f"{rank}.json").write_text(json.dumps(found))  # too much for a pipe that nobody reads yet

@@ -20,6 +20,7 @@ from checkpoint.format.receipts import FileRecord, PartReceipt, StageReceipt
 from checkpoint.format.slices import TensorSlice
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
+from tests.actors.shards.tensor_bytes import live_tensor_bytes
 from tests.checkpoint.support.small_checkpoint import PARTS, STAGES, inventory, values, write
 
 ID = CheckpointId(0, 5)
@@ -152,9 +153,27 @@ def test_parts_of_another_checkpoint_are_given_up_and_those_of_the_same_are_not(
     saver = PartSaver(Engine(), threading.Lock())
     for timeline, number, part in ((0, 5, 0), (0, 5, 1), (1, 5, 0)):
         saver.begin((str(tmp_path), timeline, number), 0, part, 2, f"w{part}", copy=True)
-    assert [failure(saver, 5, part) for part in range(2)] == ["the next checkpoint is due"] * 2
+    assert [failure(saver, 5, part) for part in range(2)] == [
+        "its part was not written before the next checkpoint began"
+    ] * 2
     gate.set()
     assert isinstance(saver.wait(1, 5, 0), bytes)
+
+
+def test_a_store_that_blocks_for_20_checkpoints_costs_one_copy(tmp_path: Path, gate: threading.Event) -> None:
+    lock, engine = threading.Lock(), Engine()
+    size = sum(tensor.nbytes for tensor in engine.state.values())
+    saver = PartSaver(engine, lock)
+    before = live_tensor_bytes()
+    for number in range(20):
+        with lock:
+            saver.begin((str(tmp_path), 1, number), 0, 0, 1, "w", copy=False)
+            saver.detach()
+            engine.update()
+    assert live_tensor_bytes() - before <= 2 * size, "beside the copy, the stuck thread has a tensor at hand"
+    gate.set()
+    assert isinstance(saver.wait(1, 19, 0), bytes)
+    assert len(list(tmp_path.iterdir())) <= 2, "only one other thread has filled buffers for the store"
 
 
 def test_a_part_that_is_begun_again_replaces_the_first_one(tmp_path: Path, gate: threading.Event) -> None:

@@ -111,7 +111,7 @@ def test_a_part_is_given_up_when_the_next_one_is_due(tmp_path: Path, slow: threa
     for number in (5, 6):
         with lock:
             saver.begin((str(tmp_path), 0, number), 0, 0, 1, "writer", copy=True)
-    assert failure(saver) == "the next checkpoint is due"
+    assert failure(saver) == "its part was not written before the next checkpoint began"
     slow.set()
     assert isinstance(saver.wait(0, 6, 0), bytes)
 

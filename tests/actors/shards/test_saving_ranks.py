@@ -120,6 +120,13 @@ def test_an_update_does_not_wait_for_the_writers_and_changes_nothing_that_they_w
     assert found["loaded"] == found["saved"] and found["saved"][0] != found["saved"][1]
 
 
+@pytest.mark.parametrize("layout", ["zero1", "tensor"])
+def test_a_store_that_blocks_for_20_checkpoints_costs_the_ranks_one_copy(saved, layout):
+    found = [of_rank["blocked"][layout] for of_rank in saved[1]]
+    assert 0.9 < sum(of_rank["copies"] for of_rank in found) < 1.5, "each stuck thread has a slice at hand"
+    assert found[0]["answer"] == "PartSaved"
+
+
 def test_no_rank_waits_for_a_slow_one_in_a_collective_call_whose_deadline_ignores_the_size(saved):
     assert saved[1][-1]["stalled"] == {"build": False, "restore": False, "answer": "StateRestored"}
 

@@ -12,7 +12,6 @@ from actors.steps.core.founders import founders_among
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.state_deadlines import load_allowance_s
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.durability.last_save import last_save_s
 from actors.steps.durability.messages import Halted, Validated
 from actors.steps.rounds.shared.leader_phase import LeaderPhase, Phase
 from actors.steps.rounds.shared.led_slot import LedSlot, PauseReason
@@ -189,10 +188,8 @@ class BaseWorkPhase(Phase, ABC):
         return False
 
     def _save_limit_s(self) -> float:
-        setup = self._context.setup
         writers = founders_among(self._context, self._slot.member_reports.workers())
-        uplinks = self._context.speeds.uplinks(writers)
-        return last_save_s(setup.min_timeout_s, setup.stage_bytes, uplinks)
+        return self._checkpoint_saver.limit_s(self._context.speeds.uplinks(writers))
 
     def promise(self, sender: str, message: Promise) -> LeaderPhase:
         """A late promise is a report."""

@@ -6,9 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from actors.run_events.checkpoints import SaveSkipped
 from actors.steps.core import events
 from actors.steps.core.effects import CommitCheckpoint, FinalizeStage, Notify, SavePart
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
+from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StillSaving
+from sharding.plan.steering import Change
 from tests.actors.steps.durability.saver import PLACE, decide, hold, parts, saver, saving, stages, tasks, words
 from tests.actors.steps.support.parts import STEP, clear, notes
 
@@ -219,33 +221,55 @@ def test_results_of_another_checkpoint_change_nothing() -> None:
     assert words(idle) == []
 
 
-def test_a_checkpoint_that_is_incomplete_when_the_next_begins_is_abandoned() -> None:
-    one, made = saving()
-    stages(made, 1)
-    clear(one)
-    decide(one, made, STEP + 3)
-    hold(one, made, STEP + 3)
-    (note,) = [effect.event.sentence for effect in one.out if isinstance(effect, Notify)]
-    assert "commit 3 is abandoned: the next one was due before stage 0 was written. If this repeats, raise" in note
-    assert tasks(one) == [SavePart(0, STEP + 3, 0, 2)]
-    stages(made, 0, 1)
-    assert len(tasks(one)) == 1, "words about the one before"
-    whole, all_sealed = saving()
-    stages(all_sealed, 0, 1)
-    clear(whole)
-    decide(whole, all_sealed, STEP + 3)
-    hold(whole, all_sealed, STEP + 3)
-    (note,) = [effect.event.sentence for effect in whole.out if isinstance(effect, Notify)]
-    assert "commit 3 is abandoned: the next one was due before its manifest was written" in note
-    assert notes(whole) == ["checkpoint"]
-
-
-def test_a_stop_that_overtakes_a_checkpoint_does_not_blame_the_interval() -> None:
-    one, made = saving()
+def test_a_stop_waits_for_the_part_under_way_and_both_checkpoints_are_completed() -> None:
+    one, made = saving(layout=(1,))
     decide(one, made, STEP + 1)
     hold(one, made, STEP + 1)
     clear(one)
+    alone_s = made.limit_s()
     made.save_now()
-    (note,) = [effect.event.sentence for effect in one.out if isinstance(effect, Notify)]
-    assert note == "the checkpoint of commit 3 is not completed, because the run stops with a newer one"
-    assert tasks(one) == [SavePart(0, STEP + 1, 0, 2)]
+    assert not tasks(one), "that would be a second copy of the state"
+    assert made.limit_s() == 2 * alone_s
+    made.part_saved(events.PartSaved(*PLACE, 0, b"part 0"))
+    assert tasks(one) == [SavePart(0, STEP + 1, 0, 1)]
+    clear(one)
+    parts(made, 0)
+    stages(made, 0)
+    assert tasks(one) == [FinalizeStage(*PLACE, (b"part 0",)), CommitCheckpoint(*PLACE, (b"stage 0",))]
+    assert not notes(one)
+
+
+def test_a_writer_that_has_missed_the_leaders_word_takes_no_second_copy_and_says_so() -> None:
+    one, made = saving()
+    clear(one)
+    for commit in (STEP + 3, STEP + 4):
+        decide(one, made, commit)
+        hold(one, made, commit)
+    made.part_saved(events.PartSaved(*PLACE, 0, b"part 0"))
+    assert not tasks(one)
+    assert [effect.event for effect in one.out if isinstance(effect, Notify)] == [SaveSkipped(STEP + 3, STEP)]
+
+
+def test_a_checkpoint_that_is_skipped_after_a_change_of_settings_is_made_up_for() -> None:
+    one, made = saving(layout=(1,))
+    changes = (Change(STEP, "{}", b"signed"),)
+    one.paxos.decision = replace(one.decision, changes=changes)
+    made.still_saving(one.leader.peer_id, StillSaving(0, STEP + 1, STEP))
+    clear(one)
+    decide(one, made, STEP + 1)
+    hold(one, made, STEP + 1)
+    made.part_saved(events.PartSaved(*PLACE, 0, b"part 0"))
+    assert not tasks(one)
+    decide(one, made, STEP + 2)
+    hold(one, made, STEP + 2)
+    assert tasks(one) == [SavePart(0, STEP + 2, 0, 1)], "a resume from the earlier one would undo the change"
+
+
+def test_no_part_waits_for_one_that_another_replica_has_made_needless() -> None:
+    one, made = saving()
+    decide(one, made, STEP + 3)
+    hold(one, made, STEP + 3)
+    clear(one)
+    made.receive("s1a", CheckpointAnnounced(*PLACE))
+    made.checkpoints_changed()
+    assert tasks(one) == [SavePart(0, STEP + 3, 0, 2)]

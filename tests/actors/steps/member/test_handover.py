@@ -8,6 +8,7 @@ import pytest
 
 from actors.steps.core import effects
 from actors.steps.core.events import Interrupted
+from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.messages import HandingOver
 from actors.steps.member.going_away import STEP_S
 from actors.steps.member.handover import Handover
@@ -25,6 +26,7 @@ class ReadyMember:
         self.context.plan.reported = SimpleNamespace(slot=slot, ballot=1, number=2)
         self.saves = []
         self.saver = SimpleNamespace(settled=False, save_now=lambda: self.saves.append(self.context.now))
+        self.saver.limit_s = CheckpointSaver(self.context).limit_s
         snapshots = SimpleNamespace(is_paused=False, save_now=lambda: True)
         self.part = Handover(self.context, snapshots, SimpleNamespace(is_busy=False), self.saver)
         self.part.interrupt(Interrupted())
