@@ -106,6 +106,8 @@ class CheckpointConfig:
     that again. The launcher sets it."""
     keeps_data: bool = False
     """Whether the data's files were taken from the resumed checkpoint's settings, and so must be the same."""
+    has_former_defaults: bool = False
+    """Whether the training's command was first given to a release up to 0.12.0, whose defaults it keeps."""
     is_restart: bool = False
     """Whether the run's driver has started it again on other nodes, so that its report goes on."""
 

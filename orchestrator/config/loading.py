@@ -41,7 +41,7 @@ from orchestrator.config.validation import typed, validated
 from orchestrator.config.written_values import written_paths
 from orchestrator.ledger.genesis import settings_hash
 from orchestrator.migrations.former_invitations import former_defaults, is_former_roster
-from orchestrator.migrations.stored_settings import as_hashed, completed
+from orchestrator.migrations.stored_settings import completed
 from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.config import wandb_defaults
 from sharding.config import ModelConfig
@@ -344,7 +344,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
         shared["data"] = {"fingerprint": config.data.fingerprint}
     else:
         shared["data"].pop("cache")
-    return as_hashed(shared)
+    return shared
 
 
 def config_hash(config: RunConfig) -> str:

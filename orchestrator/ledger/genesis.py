@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from actors.steps.consensus.committed_view import CommittedView, Voter
-from orchestrator.migrations.stored_settings import completed_sections
+from orchestrator.migrations.stored_settings import as_hashed, completed_sections
 
 
 class LedgerError(ValueError):
@@ -47,7 +47,7 @@ class Genesis:
 
     @property
     def all_settings(self) -> dict[str, dict[str, Any]]:
-        """The settings with the meaning of those that they leave out."""
+        """The settings with the meaning of those that an earlier release has left out."""
         return completed_sections({name: one for name, one in self.settings.items() if isinstance(one, Mapping)})
 
     @property
@@ -106,7 +106,7 @@ def founding_text(run_id: str, members: Iterable[Voter]) -> bytes:
 
 def settings_hash(settings: Mapping[str, Any]) -> str:
     """Return the hash with which participants compare their settings, 32 hex digits."""
-    return hashlib.blake2b(json.dumps(settings, sort_keys=True).encode(), digest_size=16).hexdigest()
+    return hashlib.blake2b(json.dumps(as_hashed(settings), sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
 def owner_key(authority: str) -> Ed25519PublicKey:

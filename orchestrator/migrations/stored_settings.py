@@ -67,11 +67,6 @@ def completed_sections(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dic
     return found
 
 
-def has_earlier_defaults(config: str) -> bool:
-    """Whether a checkpoint's config is of a release up to 0.12.0, whose defaults were those of the table."""
-    return "is_own_folder:" not in config
-
-
 def as_hashed(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return nested settings without those that say no more than their omission would.
 

@@ -32,7 +32,7 @@ from orchestrator.config.settings import settings
 from orchestrator.config.started_model import CHOSEN
 from orchestrator.config.validation import typed
 from orchestrator.config.written_values import written_paths
-from orchestrator.migrations.stored_settings import has_earlier_defaults, omitted
+from orchestrator.migrations.stored_settings import omitted
 from orchestrator.output.shareable import shareable
 from orchestrator.saved.changed_settings import saved_settings
 from orchestrator.saved.choice import MODELS, choose_checkpoint
@@ -50,6 +50,7 @@ INHERITED = (
 OF_A_MACHINE = ("data.cache", "data.urls_only", "local.offload_dir", "layout.majority_cuts")
 FOUND_AT_START = ("model.vocab_size", "model.separator_id", "model.trained_tokens", "model.revision", "data.splits")
 SOURCES = ("data.source", "data.mix")
+FORMER = "checkpoint.has_former_defaults"
 _CHOICE = ("checkpoint.resume", "checkpoint.url", "checkpoint.resume_commit", "checkpoint.resume_timeline")
 
 
@@ -155,9 +156,9 @@ def _former_defaults(config: RunConfig, written: Given) -> Given:
     for url in [config.checkpoint.url] if config.checkpoint.url else sorted(map(str, folders)):
         with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
             manifest, _ = newest_good(Store.open(url))
-            if not has_earlier_defaults(manifest.config) or manifest.ends_early:
-                continue
             stored = _stored(manifest)
+            if not stored[FORMER] or manifest.ends_early:
+                continue
             now = as_written(plain_settings(config))
             other = {
                 key: value
@@ -172,5 +173,8 @@ def _former_defaults(config: RunConfig, written: Given) -> Given:
             }
             is_same = not any(key.startswith(OF_THE_TRAINING) for key in other.keys() - former.keys())
             if is_same and manifest.id.commit < stored["train.steps"]:
-                return with_codec_name(former, stored)
+                return with_codec_name(former, stored) | {
+                    FORMER: True,
+                    "layout.auto_share": stored["layout.auto_share"],
+                }
     return {}

@@ -14,6 +14,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.ledger.shares_config import SharesConfig
+from orchestrator.migrations.stored_settings import as_hashed
 from orchestrator.shares.lineage import CountedRun
 from orchestrator.verification.contributions import parameters_of
 from sharding.config import ModelConfig
@@ -70,7 +71,7 @@ def data_of(run: CountedRun, versions: Sequence[VersionData]) -> VersionData | N
 def stated_rule(run: CountedRun) -> SharesConfig | None:
     """Return the rule that a run's participants have signed; None if it has only defaults. Raises LedgerError."""
     genesis = run.stored.genesis
-    stated = genesis.settings.get("shares") if run.has_signed_settings else None
+    stated = as_hashed(genesis.settings).get("shares") if run.has_signed_settings else None
     try:
         return TypeAdapter(SharesConfig).validate_python(genesis.all_settings["shares"]) if stated else None
     except ValidationError:

@@ -10,9 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from actors.serving.config import ServeConfig
 from checkpoint.catalog import CheckpointState, catalog, newest_good
-from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError
 from checkpoint.format.manifest import CHANGES, Manifest
 from checkpoint.storage.store import Store
@@ -21,8 +19,7 @@ from orchestrator.config.loading import as_dict, shared_values
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.ledger.genesis import settings_hash
-from orchestrator.ledger.shares_config import SharesConfig
-from orchestrator.migrations.stored_settings import as_hashed
+from orchestrator.migrations.stored_settings import as_hashed, omitted
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.given_up import arguments, choice_of, follows_choice, without_choice
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
@@ -199,9 +196,9 @@ def _training(config: RunConfig) -> dict[str, object]:
     codec = dataclasses.replace(config.codec, calibration_steps=[])
     config = dataclasses.replace(config, train=dataclasses.replace(config.train, scoring_steps=[]))
     config = dataclasses.replace(config, model=dataclasses.replace(config.model, trained_tokens=[]))
-    unchecked = dataclasses.replace(config.consensus, check_share=0.0)
-    config = dataclasses.replace(config, shares=SharesConfig(), serve=ServeConfig(), consensus=unchecked)
-    return shared_values(dataclasses.replace(config, checkpoint=CheckpointConfig(), codec=codec))
+    values = shared_values(dataclasses.replace(config, codec=codec))
+    plain = {"checkpoint": {name: omitted()[f"checkpoint.{name}"] for name in values["checkpoint"]}}
+    return values | plain | {"shares": {}, "serve": {}, "consensus": {"liars": config.consensus.liars}}
 
 
 def _folder_name(config: RunConfig) -> str:
@@ -209,7 +206,7 @@ def _folder_name(config: RunConfig) -> str:
     settings = config.checkpoint
     values = as_hashed(as_dict(config))
     start = [settings.resume, settings.resume_timeline, settings.resume_commit, settings.skip_steps]
-    experiment = {name: values.get(name) for name in ("emulate", "faults", "churn")}
+    experiment = {name: values.get(name) or None for name in ("emulate", "faults", "churn")}
     return settings_hash({**_training(config), **experiment, "start": start})[:HASH_DIGITS]
 
 

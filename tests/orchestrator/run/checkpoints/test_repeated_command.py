@@ -184,13 +184,11 @@ def test_going_back_or_skipping_applies_once_however_often_the_command_is_repeat
         again.train(step + 10, keeps_earlier=keeps_earlier)
 
 
-def test_skipping_by_another_command_is_a_warning_whose_advice_keeps_the_samples():
+def test_another_number_of_steps_is_another_skip_and_more_steps_to_train_are_not():
     start(OWN).train(20)
-    assert "gives up" not in start(f"{OWN} checkpoint.skip_steps=4").train(60).said
-    command = f"{OWN} checkpoint.skip_steps=5"
-    again = start(command).train(61)
-    assert "gives up those of 5 more steps after step 60" in again.said
-    assert start(f"{command} {again.said.split('`')[1]}").config.checkpoint.first_sample == 60_000
+    start(f"{OWN} checkpoint.skip_steps=4").train(60)
+    assert start(f"{OWN} checkpoint.skip_steps=4 train.steps=200").config.checkpoint.first_sample == 60_000
+    assert start(f"{OWN} checkpoint.skip_steps=5").config.checkpoint.first_sample == 60_000 + 5 * 128
 
 
 @pytest.mark.parametrize("resume", ["ck/", "./sub/../ck", "file://{here}/ck/", "link", "file://{here}/link"])
@@ -349,3 +347,17 @@ def test_a_job_goes_back_only_until_it_has_saved(monkeypatch):
     assert start_job(monkeypatch, back, restarts=1).train(30).step == 20
     assert start_job(monkeypatch, back, restarts=2).train(40).step == 30
     assert start_job(monkeypatch, back, restarts=3).step == 40
+
+
+@pytest.mark.parametrize("choice", ["checkpoint.resume_commit=20", "checkpoint.skip_steps=2"])
+def test_one_of_several_sites_goes_back_or_skips_once(choice, tmp_path):
+    def start_site():
+        config = with_store(configured(f"{OWN} mesh.invitation_dir={tmp_path} {choice}"), print)
+        return Start(resolve_checkpoint(config, lambda event: None), "")
+
+    start(OWN).train(20).train(40)
+    first = start_site().train(60)
+    again = start_site()
+    begun = first.config.checkpoint.first_sample
+    assert (first.step, begun > 1000 * first.step) == ((20, False) if "commit" in choice else (40, True))
+    assert (again.step, again.config.checkpoint.first_sample) == (60, 1000 * 60)
