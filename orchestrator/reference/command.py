@@ -14,6 +14,7 @@ from orchestrator.output.standard_streams import others_write_to, write_in_backg
 from orchestrator.reference.local_steps import run_local_steps
 from orchestrator.reference.routes import RoundRoutes, recorded_routes, recorded_steering, regular_routes
 from orchestrator.reference.training import ReferenceStep, Steered, run_reference
+from orchestrator.run.checkpoints.final_checkpoint import say_model
 from orchestrator.run.ending.errors import StopRequestedError
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
@@ -67,6 +68,7 @@ def run_reference_command(
         outcome = _train(config, rounds, telemetry, steering)
     complete = show_report(telemetry, folder, console)
     show_scores(config, folder, console)
+    say_model(console, "A reference computes the losses to compare a run with. `tessera simulate` trains the model.")
     return int(not complete) if outcome == "finished" else 130
 
 
