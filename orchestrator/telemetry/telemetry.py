@@ -258,6 +258,7 @@ class Telemetry:
 
     def event(self, event: Event) -> None:
         """Take something that a user should know."""
+        self._run_end.take_event(event)
         if self._report.add_event(event):
             self._each(lambda sink: sink.event(event))
 
@@ -293,6 +294,8 @@ class Telemetry:
         self._finished = True
         self.outcome_shown = "progress" in self._sinks
         self._tell(self._report.incidents.finish)
+        if self.newest_status is not None and not self.run_continues:
+            self._report.set_participants(self._run_end.leavers(self.newest_status))
         self._report.finish(outcome, failure)
         recorder = self._sinks.pop("report", None)
         if "wandb" in self._sinks:  # it may wait for its server, and a job that is stopped has only seconds

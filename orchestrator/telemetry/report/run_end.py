@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from actors.interface.status import MeshStatus, ParticipantStatus, RunPhase
+from actors.interface.status import Event, MeshStatus, ParticipantStatus, RunPhase
 from actors.run_events.run_end import RunFinished, RunStopping
 
 IN_DOUBT = ("suspect", "dead")
@@ -18,11 +18,21 @@ class RunEnd:
         self._well: set[str] = set()
         """Those who were in no doubt before the run began to end."""
 
+    def take_event(self, event: Event) -> None:
+        """Take an event, which may come before a status has it."""
+        self._is_ending |= event.name in (RunStopping.__name__, RunFinished.__name__)
+
+    def leavers(self, last: MeshStatus) -> list[ParticipantStatus]:
+        """Return the contributors as the end leaves them. The last status may be older than their exit."""
+        names = self._well & {one.name for one in last.contributors} if self._is_ending else set()
+        return [replace(one, state="left") for one in last.participants if one.name in names]
+
     def corrected(self, status: MeshStatus) -> MeshStatus:
         """Return the status without what only the end of the run has caused."""
         has_ended = status.phase in (RunPhase.FINISHED, RunPhase.STOPPED)
-        is_announced = any(event.name in (RunStopping.__name__, RunFinished.__name__) for event in status.events)
-        self._is_ending |= has_ended or is_announced
+        self._is_ending |= has_ended
+        for event in status.events:
+            self.take_event(event)
         if not self._is_ending:
             self._well = {one.name for one in status.participants if one.state not in IN_DOUBT}
             return status

@@ -132,7 +132,7 @@ def test_the_report_of_a_killed_run_says_when_it_was_written(quickstart, tmp_pat
     assert "ended 2025-10-09 08:54:42 UTC" in text and "running" not in text and "Time left" not in text
 
 
-@pytest.mark.parametrize("seen_as", ["suspect", "dead", "left"])
+@pytest.mark.parametrize("seen_as", ["active", "suspect", "dead", "left"])
 def test_contributors_have_left_after_a_stop_unless_they_were_lost_before(seen_as):
     run = Run()
     run.train(3, ada=4, ben=4, cleo=4, dora=4, emil=4)
