@@ -125,14 +125,15 @@ async function fetchNews() {
   if (servedAt) clockAheadS = Date.now() / 1000 - servedAt;
   const news = await answer.json();
   const known = versionOf(source);
+  if (news.state === known.state) heardAt = Math.max(heardAt, news.updated);
   const patienceS = news.state === known.state && !ENDED.includes(news.state) ? FIGURES_S : 0;
   if (news.updated > known.updated + patienceS) {
     const page = new DOMParser().parseFromString(await (await get("index.html", 30000)).text(), "text/html");
     if (versionOf(page).updated <= known.updated) return; // a cache is behind
     if (codeOf(page) !== codeOf(source)) return location.reload(); // the lab has upgraded
     source = page;
+    heardAt = Math.max(heardAt, versionOf(page).updated);
   }
-  heardAt = Math.max(heardAt, news.updated);
 }
 
 let isFetching = false;
@@ -158,6 +159,6 @@ document.addEventListener("input", ({target}) => remember({search: target.value}
 for (const kind of ["input", "pointerdown"]) document.addEventListener(kind, () => (activeAt = Date.now()));
 document.addEventListener("visibilitychange", poll);
 document.body.classList.add("scripted");
-fillInAddress(document);
+show();
 setInterval(poll, POLL_MS);
 poll();

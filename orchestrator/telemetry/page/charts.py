@@ -174,7 +174,7 @@ def _axes(across: Scale, up: Scale, write: Callable[[float], str]) -> Markup:
         parts.append(tag("text", trimmed(write(value)), x=LEFT - 8, y=y + 4, class_="tick end"))
     parts += [
         tag("text", str(step), x=across(step), y=HEIGHT - BOTTOM + 17, class_=f"tick {_anchor(across(step))}")
-        for step in whole_ticks(int(across.low), int(across.high))
+        for step in whole_ticks(math.ceil(across.low), int(across.high))
     ]
     parts.append(tag("text", "step", x=WIDTH - RIGHT, y=HEIGHT - 3, class_="tick end unit"))
     return join(parts)

@@ -290,8 +290,11 @@ def _counted(report: Mapping[str, Any]) -> Markup:
 def _time(report: Mapping[str, Any]) -> Markup:
     bottleneck = report["bottleneck"]
     hint = f"{bottleneck['sentence']}." if bottleneck is not None else ""
-    if any("recent" in (one["profile"] or ()) for one in report["participants"]):
-        hint += " The bars show the steps since the participants last changed, and pale ones earlier steps."
+    are_recent = ["recent" in one["profile"] for one in report["participants"] if one["profile"]]
+    if any(are_recent):
+        hint += " The bars show the steps since the participants last changed."
+        if not all(are_recent):
+            hint += " Pale ones show earlier steps."
     legend = _legend([(text, f"time-{name}") for name, text in ACTIVITIES.items()])
     return _section("Where the time went", hint.strip(), legend, time_bars(report["participants"]))
 

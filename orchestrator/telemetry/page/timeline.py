@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from actors.steps.consensus.commit_record import DeviceState, LineState
+from actors.steps.consensus.contributors import public_name
 from orchestrator.telemetry.format.text import duration, flops, moment, share, shorten, size
 from orchestrator.telemetry.page.charts import whole_ticks
 from orchestrator.telemetry.page.markup import Markup, tag
@@ -104,7 +105,7 @@ def _lane(lane: Mapping[str, Any], span: tuple[float, float], incidents: Sequenc
 
 def lane_row(name: str, note: str, content: Sequence[str]) -> Markup:
     """Return a lane with its label."""
-    label = tag("div", tag("b", shorten(name, 24)), tag("span", note), class_="who", title=name)
+    label = tag("div", tag("b", shorten(public_name(name), 24)), tag("span", note), class_="who", title=name)
     return tag("div", label, tag("div", *content, class_="track"), class_="lane")
 
 
@@ -147,7 +148,8 @@ def _step_axis(steps: Sequence[Mapping[str, Any]], span: tuple[float, float]) ->
     for wanted in whole_ticks(steps[0]["step"] + 1, steps[-1]["step"] + 1, wanted=8):
         step = next(step for step in steps if step["step"] + 1 >= wanted)  # a long run has only some of its steps
         if (place := _percent(step["time"], span)) >= last_place + MIN_TICK_GAP:
-            ticks.append(tag("span", f"{step['step'] + 1:,}", style=f"left:{place:.2f}%"))
+            committed = step["round"][1] if step.get("round") else step["step"] + 1
+            ticks.append(tag("span", f"{committed:,}", style=f"left:{place:.2f}%"))
             last_place = place
     return tag("div", tag("div", "step", class_="who"), tag("div", *ticks, class_="scale steps"), class_="lane axis")
 
@@ -222,7 +224,7 @@ def _row(participant: Mapping[str, Any], *, is_earlier: bool) -> Markup:
     lines = [f"{name}, stage {stage}", *(f"{share(part)} {ACTIVITIES[activity]}" for activity, part in spent.items())]
     return tag(
         "div",
-        tag("b", name),
+        tag("b", public_name(name)),
         tag("div", *parts, class_="spent"),
         tag("span", f"{speed}, {memory}"),
         class_=f"tally {stage_class(stage)}{' earlier' if is_earlier else ''}",
