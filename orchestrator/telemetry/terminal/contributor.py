@@ -66,7 +66,7 @@ class Standing:
     def text(self) -> str:
         """Her credit and rank, in a few words."""
         if not self.rank:
-            return "no credit yet"
+            return "no credit counted yet"
         return f"credit {count(self.credit)} tokens, rank {self.rank:,} of {self.ranked:,}"
 
 
@@ -168,7 +168,7 @@ class ContributorDisplay:
         if outcome == "failed":
             self._print(f"This machine has failed: {failure}")
         if outcome:
-            self._print(standing_line(self._folder) or f"{self._name}: no credit yet.")
+            self._print(standing_line(self._folder) or f"{self._name}: no credit counted yet.")
 
     def _traffic(self) -> str:
         limit = self._allowance.limits.gb_per_day
