@@ -64,9 +64,9 @@ def admit(
         if (account := keys.valid().get(key_hash(key))) is None:
             text = "This API key is not known here, or was revoked."
             raise ApiError(text, "invalid_api_key", status=HTTPStatus.UNAUTHORIZED)
-        if is_at_machine and key_hash(key) == key_hash(own_key):
+        if is_at_machine and (not own_key or key_hash(key) == key_hash(own_key)):
             return Visitor(account, key, owner="", runs_commands=True)
-        return Visitor(account, key, owner=key_hash(key), runs_commands=is_at_machine and not own_key)
+        return Visitor(account, key, owner=key_hash(key), runs_commands=False)
     if own_key or not is_at_machine:
         raise ApiError(BEHIND_PROXY if is_at_machine else NEEDS_KEY, "invalid_api_key", status=HTTPStatus.UNAUTHORIZED)
     return Visitor("", "", owner="", runs_commands=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from datetime import datetime
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,8 +16,9 @@ from orchestrator.gateway.keys import KeyFile
 from orchestrator.member_page.access import VISITOR, Visitor
 from orchestrator.member_page.answering import ClubModel, Question, Turn, write_answer
 from orchestrator.member_page.chats import Chat, Chats, Message
-from orchestrator.member_page.conversations import Answer, Conversation, Conversations
+from orchestrator.member_page.conversations import Answer, Conversation
 from orchestrator.member_page.corrections import Corrections
+from orchestrator.member_page.histories import Histories
 from orchestrator.member_page.rendering import rendered
 from orchestrator.member_page.streaming import answer_lines, shown
 
@@ -54,14 +54,11 @@ class ChatRoutes:
     """
 
     def __init__(self, folder: Path, keys: KeyFile, model_for: Callable[[Visitor], ClubModel], change: Change) -> None:
-        self._folder = folder
-        self._keys = keys
         self._model_for = model_for
         self._change = change
         self._chats = Chats()
         self._corrections = Corrections(folder)
-        self._known_owners = {""}
-        self._taking_over = asyncio.Lock()
+        self._histories = Histories(folder, keys)
 
     def add_to(self, router: web.UrlDispatcher) -> None:
         """Add the routes."""
@@ -71,7 +68,7 @@ class ChatRoutes:
         router.add_get(one, self._open)
         router.add_get(one + "/answers/{answer:[01]}", self._follow)
         router.add_put(one, _to_its_end(self._replace))
-        router.add_delete(one, _to_its_end(self._replace))
+        router.add_delete(one, _to_its_end(self._delete))
         router.add_post(one + "/ask", _to_its_end(self._ask))
         router.add_post(one + "/stop", _to_its_end(self._stop))
         router.add_post(one + "/show", _to_its_end(self._show))
@@ -83,26 +80,18 @@ class ChatRoutes:
         """Store the answers that are under way."""
         await self._chats.close()
 
-    async def _store(self, request: web.Request) -> Conversations:
-        visitor = request[VISITOR]
-        store = Conversations(self._folder, visitor.owner)
-        async with self._taking_over:
-            if visitor.owner not in self._known_owners:
-                await asyncio.to_thread(lambda: store.take_over(visitor.account, _owns_name_since(visitor, self._keys)))
-                self._known_owners.add(visitor.owner)
-        return store
-
     async def _chat(self, request: web.Request) -> Chat:
-        return Chat(await self._store(request), request.match_info["name"])
+        return await asyncio.to_thread(self._histories.chat, request[VISITOR], request.match_info["name"])
 
     async def _titles(self, request: web.Request) -> web.Response:
-        titles = await asyncio.to_thread((await self._store(request)).titles)
-        return web.json_response(list(titles.items()))
+        return web.json_response(await asyncio.to_thread(self._histories.titles, request[VISITOR]))
 
     async def _revision(self, chat: Chat) -> str:
         found = await asyncio.to_thread(chat.path.stat)
+        verdicts = await asyncio.to_thread(chat.verdicts.revision)
         writing = self._chats.writing(chat)
-        return f"{found.st_ino}-{found.st_mtime_ns}-{found.st_size}-{writing is not None and not writing.has_ended}"
+        is_under_way = writing is not None and not writing.has_ended
+        return f"{found.st_ino}-{found.st_mtime_ns}-{found.st_size}-{verdicts}-{is_under_way}"
 
     async def _view(self, chat: Chat) -> web.Response:
         revision = await self._revision(chat)  # first, so that a change in between is fetched again
@@ -113,7 +102,8 @@ class ChatRoutes:
             "under_way": None if writing is None or writing.has_ended else writing.place,
             "problem": "" if writing is None else writing.problem,
         }
-        return web.json_response(await asyncio.to_thread(_visible_branch, conversation) | state)
+        branch = await asyncio.to_thread(lambda: _visible_branch(chat.verdicts.applied(conversation)))
+        return web.json_response(branch | state)
 
     async def _open(self, request: web.Request) -> web.Response:
         chat = await self._chat(request)
@@ -123,8 +113,14 @@ class ChatRoutes:
         return await self._view(chat)
 
     async def _replace(self, request: web.Request) -> web.Response:
-        whole = Conversation.model_validate_json(await request.read()) if request.method == "PUT" else None
+        whole = Conversation.model_validate_json(await request.read())
         await self._chats.replace(await self._chat(request), whole)
+        return web.json_response({})
+
+    async def _delete(self, request: web.Request) -> web.Response:
+        chat = await self._chat(request)
+        await self._change(lambda: chat.verdicts.drop_those_of(chat.store, chat.name))  # they have its text
+        await self._chats.replace(chat, None)
         return web.json_response({})
 
     async def _ask(self, request: web.Request) -> web.Response:
@@ -151,9 +147,15 @@ class ChatRoutes:
         async with self._chats.changing(chat) as conversation:
             if (writing := self._chats.writing(chat)) and writing.place == verdict.exchange and not writing.has_ended:
                 raise ValueError("This answer is still under way. Wait for it, or stop it.")
-            better, worse = _judged(conversation, verdict)
-            turns = conversation.turns(verdict.exchange)
-            await self._change(lambda: self._corrections.add(request[VISITOR].owner, turns, better, worse))
+            as_shown = await asyncio.to_thread(chat.verdicts.applied, conversation)
+            better, worse = _better_and_worse(as_shown.at(verdict.exchange).answers, verdict)
+            turns = as_shown.turns(verdict.exchange)
+            await self._change(lambda: chat.verdicts.add(turns, better, worse))
+            exchange = conversation.at(verdict.exchange)
+            exchange.chosen = verdict.answer
+            exchange.is_judged = True
+            if verdict.correction is not None:
+                exchange.answers[verdict.answer].correction = verdict.correction
         return await self._view(chat)
 
     async def _follow(self, request: web.Request) -> web.StreamResponse:
@@ -211,32 +213,15 @@ def _to_its_end(
     return shielded
 
 
-def _owns_name_since(visitor: Visitor, keys: KeyFile) -> float:
-    """Return when her key was made if an earlier one had its name, and else 0."""
-    *earlier, own = (one for one in keys.read() if one.name == visitor.account)
-    return datetime.fromisoformat(own.created).timestamp() if earlier else 0.0
-
-
-def _judged(conversation: Conversation, verdict: _Verdict) -> tuple[str, str | None]:
-    """Note a verdict in its exchange. Return the better answer, and the worse one of a pair."""
-    exchange = conversation.at(verdict.exchange)
-    answers = exchange.answers
+def _better_and_worse(answers: list[Answer], verdict: _Verdict) -> tuple[str, str | None]:
+    """Return the texts that a verdict is about. A correction has no worse one."""
     if verdict.answer >= len(answers):
         raise ValueError("This answer is not in the conversation. Reload the page.")
-    answer = answers[verdict.answer]
-    worse = None
     if verdict.correction is not None:
-        answer.text = verdict.correction
-        answer.state = "whole"
-    elif [one.state for one in answers] == ["whole", "whole"]:
-        worse = answers[1 - verdict.answer].text
-    else:
+        return verdict.correction, None
+    if [one.state for one in answers] != ["whole", "whole"]:
         raise ValueError("Only two finished answers can be compared.")
-    what = "correction" if worse is None else "choice"
-    answer.note = f"Your {what} is kept. Under Club, you see whether you have contributed it."
-    exchange.chosen = verdict.answer
-    exchange.is_judged = True
-    return answer.text, worse
+    return answers[verdict.answer].text, answers[1 - verdict.answer].text
 
 
 def _visible_branch(conversation: Conversation) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from pydantic import BaseModel, Field
 from orchestrator.member_page import answering
 from orchestrator.member_page.answering import ClubModel, Question, Sampling, write_answer
 from orchestrator.member_page.conversations import MAX_EXCHANGES, START, Answer, Conversation, Conversations, Exchange
+from orchestrator.member_page.verdicts import Verdicts
 
 log = logging.getLogger("tessera.page")
 MAX_OPEN = 16
@@ -54,6 +55,7 @@ class Chat:
 
     store: Conversations
     name: str
+    verdicts: Verdicts
 
     @property
     def path(self) -> Path:
@@ -131,7 +133,7 @@ class Chats:
             else:
                 _append(conversation, exchange, message)
             await self._save(chat, conversation)
-            self._begin(chat, conversation, len(conversation.exchanges) - 1, message, model)
+            await self._begin(chat, conversation, len(conversation.exchanges) - 1, message, model)
 
     async def resume(self, chat: Chat, model: ClubModel) -> None:
         """Go on with a question that was waiting when this machine's command ended."""
@@ -140,7 +142,7 @@ class Chats:
                 conversation = await self._load(chat)
                 place = conversation.branch()[-1]
                 if any(one.state == "waiting" for one in conversation.at(place).answers) and not self._obstacle(chat):
-                    self._begin(chat, conversation, place, Sampling(), model)
+                    await self._begin(chat, conversation, place, Sampling(), model)
 
     async def stop(self, chat: Chat) -> None:
         """End the answers that are under way. What they have written stays."""
@@ -175,8 +177,11 @@ class Chats:
         if (writing := self.writing(chat)) is not None and writing.has_ended:
             del self._writings[chat.path]
 
-    def _begin(self, chat: Chat, conversation: Conversation, place: int, sampling: Sampling, model: ClubModel) -> None:
-        values = sampling.model_dump(include=set(Sampling.model_fields)) | {"turns": conversation.turns(place)}
+    async def _begin(
+        self, chat: Chat, conversation: Conversation, place: int, sampling: Sampling, model: ClubModel
+    ) -> None:
+        corrected = await asyncio.to_thread(chat.verdicts.applied, conversation)
+        values = sampling.model_dump(include=set(Sampling.model_fields)) | {"turns": corrected.turns(place)}
         writing = Writing(place, conversation.at(place).answers)
         writing.task = asyncio.create_task(self._write(chat, writing, Question.model_validate(values), model))
         self._writings[chat.path] = writing
@@ -240,7 +245,8 @@ def _show_earlier_if_failed(conversation: Conversation, place: int) -> None:
         return
     for other in reversed(conversation.following()[conversation.parent_of(place)]):
         earlier = conversation.at(other)
-        is_better = any(one.state == "whole" for one in earlier.answers) or (earlier.text and not failed.text)
+        is_whole = any(one.state == "whole" or one.correction for one in earlier.answers)
+        is_better = is_whole or (earlier.text and not failed.text)
         if earlier.question == failed.question and is_better:
             conversation.shown = conversation.end_after(other)
             return

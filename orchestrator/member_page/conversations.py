@@ -6,14 +6,16 @@ A conversation only grows. A question that is edited or asked again becomes a br
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, Field, model_validator
 
 from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.migrations.conversations import current_conversation
 
 FOLDER = "chat.conversations"
 """The folder of the conversations, in a member's folder."""
@@ -33,19 +35,12 @@ class Answer(BaseModel):
     text: str = ""
     reasoning: str = ""
     note: str = ""
-    """What it waits for, why it has ended early, or what the member has done with it."""
+    """What it waits for, or why it has ended early."""
     state: Literal["waiting", "writing", "whole", "partial"] = "whole"
     left_out: int = 0
     """The oldest questions that the model did not get."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _with_state(cls, values: Any) -> Any:
-        """In format 1, only the note tells a judged answer and one that has ended early from the others."""
-        if isinstance(values, dict) and "state" not in values:
-            note = str(values.get("note", ""))
-            return values | {"state": "partial" if note and not note.startswith("Your c") else "whole"}
-        return values
+    correction: str = ""
+    """What the member has written in its place. It counts only for as long as `Verdicts` finds it in her feedback."""
 
 
 class Exchange(BaseModel):
@@ -56,6 +51,7 @@ class Exchange(BaseModel):
     chosen: Annotated[int, Field(ge=0, le=1)] = 0
     """The answer with which the conversation goes on."""
     is_judged: bool = False
+    """Whether an answer was ever corrected or chosen."""
     system: str = ""
     """The system prompt with which it was asked."""
     parent: int | None = None
@@ -70,8 +66,7 @@ class Exchange(BaseModel):
 class Conversation(BaseModel):
     """All turns of one chat, in the order in which they were asked. Methods raise ValueError for an unknown place."""
 
-    format: Literal["tessera.conversation/2"] = "tessera.conversation/2"
-    """Files of format 1 do not name theirs."""
+    format: Literal["tessera.conversation/3"] = "tessera.conversation/3"
     exchanges: Annotated[list[Exchange], Field(min_length=1)]
     shown: int | None = None
     """The place of the exchange with which the visible branch ends. None means the last one."""
@@ -140,25 +135,29 @@ class Conversations:
     """
 
     def __init__(self, folder: Path, account: str) -> None:
-        self._folder = _folder_of(folder / FOLDER, account)
+        self.folder = _folder_of(folder / FOLDER, account)
 
     def path(self, name: str) -> Path:
         """Return the file of one."""
         if not re.fullmatch("[0-9a-z]{1,32}", name):
             raise ValueError("This is not the name of a conversation.")
-        return self._folder / f"{name}.json"
+        return self.folder / f"{name}.json"
 
     def take_over(self, key_name: str, since: float) -> None:
         """Move here what 0.6.0 has stored under a key's name from this time on. Older files are an earlier key's."""
-        for path in _folder_of(self._folder.parent, key_name).glob("*.json"):
-            if path.stat().st_mtime >= since and not (self._folder / path.name).exists():
-                self._folder.mkdir(mode=0o700, exist_ok=True)
-                path.rename(self._folder / path.name)
+        for path in _folder_of(self.folder.parent, key_name).glob("*.json"):
+            if path.stat().st_mtime >= since and not (self.folder / path.name).exists():
+                self.folder.mkdir(mode=0o700, exist_ok=True)
+                path.rename(self.folder / path.name)
+
+    def names(self) -> list[str]:
+        """Return those of all."""
+        return [path.stem for path in self.folder.glob("*.json")]
 
     def titles(self) -> dict[str, str]:
         """Return the first question of each one by its name, the newest first."""
         titles = {}
-        for path in sorted(self._folder.glob("*.json"), key=lambda one: -one.stat().st_mtime):
+        for path in sorted(self.folder.glob("*.json"), key=lambda one: -one.stat().st_mtime):
             with contextlib.suppress(ValueError):  # `load` says so for a damaged one
                 titles[path.stem] = "(damaged)"
                 conversation = self.load(path.stem)
@@ -169,15 +168,15 @@ class Conversations:
         """Return one."""
         path = self.path(name)
         try:
-            return Conversation.model_validate_json(path.read_bytes())
-        except ValueError:
+            return Conversation.model_validate(current_conversation(json.loads(path.read_bytes())))
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             raise ValueError("This conversation is damaged, or a newer Tessera has stored it.") from None
 
     def save(self, name: str, conversation: Conversation) -> None:
         """Store one."""
         path = self.path(name)
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if not path.exists() and len(list(self._folder.iterdir())) >= MAX_CONVERSATIONS:
+        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not path.exists() and len(list(self.folder.iterdir())) >= MAX_CONVERSATIONS:
             raise ValueError(f"There are {MAX_CONVERSATIONS:,} conversations, so this one is not kept. Delete some.")
         with atomic_write(path) as file:
             file.write(conversation.model_dump_json().encode())

@@ -33,7 +33,8 @@ class Corrections:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def _of(self, owner: str) -> Feedback:
+    def of(self, owner: str) -> Feedback:
+        """Return the files of one owner."""
         return _DeviceFeedback(self._folder, owner) if owner else Feedback(self._folder)
 
     def _owners(self) -> list[str]:
@@ -41,7 +42,7 @@ class Corrections:
 
     def files(self) -> list[Path]:
         """Return those of all owners that are not sent yet."""
-        return [path for owner in self._owners() for path in self._of(owner).files()]
+        return [path for owner in self._owners() for path in self.of(owner).files()]
 
     def items(self, keys: KeyFile) -> list[dict[str, Any]]:
         """Return the judgements as `Feedback.items` does, each with its `owner` and the name of that `device`."""
@@ -51,23 +52,23 @@ class Corrections:
         return [
             item | {"name": owner + item["name"], "owner": owner, "device": devices.get(owner, "an unknown key")}
             for owner in self._owners()
-            for item in self._of(owner).items()
+            for item in self.of(owner).items()
         ]
 
     def add(self, owner: str, turns: Sequence[Mapping[str, str]], better: str, worse: str | None) -> None:
         """Store a judgement with as many of its earlier turns as can be learned with it."""
-        self._of(owner).add(turns, better, worse)
+        self.of(owner).add(turns, better, worse)
 
     def drop(self, name: str, only_of: str | None = None) -> None:
         """Delete the one with a name that `items` has given. With `only_of`, it must be that owner's."""
         owner = name[:-NAME_LENGTH]
         if owner not in self._owners() or (only_of is not None and owner != only_of[:NAME_LENGTH]):
             raise FileNotFoundError(name)
-        self._of(owner).drop(name[-NAME_LENGTH:])
+        self.of(owner).drop(name[-NAME_LENGTH:])
 
     def offer(self, club: ClubFolder, path: Path, field: str) -> Contribution:
         """Offer any file as `offer_file` does. A device's newer corrections replace only its own earlier ones."""
-        devices = (self._of(owner) for owner in self._owners()[1:])
+        devices = (self.of(owner) for owner in self._owners()[1:])
         device = next((one for one in devices if one.folder.resolve() == path.resolve().parent), None)
         if device is None:
             return offer_file(club, path, field, 0, Console(quiet=True))

@@ -57,7 +57,7 @@ def _common_start(one: str, other: str) -> str:
 
 def shown(answer: Answer, html: str) -> dict[str, Any]:
     """Return a whole answer as the page gets it."""
-    return answer.model_dump() | {"html": html, "left_out_note": left_out_note(answer.left_out)}
+    return answer.model_dump(exclude={"correction"}) | {"html": html, "left_out_note": left_out_note(answer.left_out)}
 
 
 async def answer_lines(answer: Answer, writing: asyncio.Task[None]) -> AsyncGenerator[bytes, None]:

@@ -58,8 +58,24 @@ class Feedback:
         self._write(path, [*earlier, line])
 
     def items(self) -> list[dict[str, Any]]:
-        """Return each judgement with its `name`, `context` and `question`, and its `better` and `worse` answer."""
+        """Return each judgement with its `name`, `context` and `question`, and its `better` and `worse` answer.
+
+        `asked` has the turns of the context that are not the model's.
+        """
         return [_item(line) for path in self.files() for line in _lines(path)]
+
+    def sent_items(self) -> list[dict[str, Any]]:
+        """Return the same for those that were contributed."""
+        return [_item(line) for path in sorted(self.folder.glob("sent-*.jsonl")) for line in _lines(path)]
+
+    def revision(self) -> str:
+        """Return a text that changes with the files."""
+        states = []
+        for path in sorted(self.folder.glob("*.jsonl")):
+            with contextlib.suppress(FileNotFoundError):  # it has just been contributed
+                found = path.stat()
+                states.append((path.name, found.st_ino, found.st_mtime_ns, found.st_size))
+        return digest(repr(states).encode())[:16]
 
     def drop(self, name: str) -> None:
         """Delete one."""
@@ -146,5 +162,7 @@ def _item(line: str) -> dict[str, Any]:
         *context, better = row["messages"] if "messages" in row else [*row["prompt"], *row["chosen"]]
         worse = row["rejected"][0]["content"] if "rejected" in row else None
         said = [one["content"] for one in context]
-        return item | {"context": said, "question": said[-1], "better": better["content"], "worse": worse}
+        asked = [str(one["content"]) for one in context if one["role"] != "assistant"]
+        answers = {"better": better["content"], "worse": worse}
+        return item | {"context": said, "asked": asked, "question": said[-1]} | answers
     return item

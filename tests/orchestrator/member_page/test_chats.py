@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import json
 import os
@@ -13,12 +12,13 @@ import pytest
 
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.versions.contributions import Contributions, State
-from orchestrator.member_page.chats import MAX_OPEN, Chat, Chats
+from orchestrator.member_page.chats import MAX_OPEN
 from orchestrator.member_page.conversations import Answer, Conversation, Conversations
 from orchestrator.member_page.corrections import Corrections
 from orchestrator.member_page.rendering import rendered
 from orchestrator.member_page.server import RunNow
 from orchestrator.member_page.streaming import Changes
+from orchestrator.migrations.conversations import current_conversation
 from tests.orchestrator.gateway.support import CONTEXT, until
 from tests.orchestrator.member_page.conftest import opened
 from tests.releases.conftest import FOLDER
@@ -126,7 +126,8 @@ def test_only_finished_answers_are_compared_and_a_correction_has_the_system_prom
     assert not Corrections(page.folder).files()
     page.call(f"{CHAT}/judge", {"exchange": 0, "answer": 1, "correction": "Right"})
     assert page.call("/api/club")[1]["feedback"][0]["context"] == ["Be brief.", "One"]
-    assert stored(page).exchanges[0].text == "Right"
+    ask(page, "Two", after=0)
+    assert "Right" in page.last_prompt()
 
 
 def test_a_new_key_with_a_revoked_keys_name_gets_none_of_its_chats(page):
@@ -224,11 +225,12 @@ def test_a_stored_conversation_with_branches_opens(tmp_path):
     own = Conversations(tmp_path, "")
     own.path("a1").parent.mkdir(parents=True)
     shutil.copy(FOLDER / "conversation" / "format-2.json", own.path("a1"))
-    conversation = asyncio.run(Chats().load(Chat(own, "a1")))
+    conversation = own.load("a1")
     assert [one["content"] for one in conversation.turns(conversation.shown)] == ["Be brief.", "One", "Good", "Two"]
     assert conversation.following()[0] == [1, 2] and conversation.at(2).answers[0].state == "partial"
 
 
 @pytest.mark.parametrize(("note", "state"), [("", "whole"), ("Your choice", "whole"), ("You have stopped", "partial")])
 def test_the_note_of_the_first_format_says_whether_an_answer_is_whole(note, state):
-    assert Answer(note=note).state == state
+    values = current_conversation({"exchanges": [{"question": "One", "answers": [{"note": note}]}]})
+    assert Conversation.model_validate(values).at(0).answers[0].state == state
