@@ -19,6 +19,7 @@ from actors.limits.allowance import LEAVE
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.folder.lab_seats import idle_before_run
 from orchestrator.hosting.folder.progress_note import ProgressNotes
+from orchestrator.hosting.formats.versions import DraftedRun
 from orchestrator.hosting.life.events import RunEnded
 from orchestrator.hosting.system import CommandSystem, Run
 from orchestrator.joining.background import comes_back, start_other
@@ -129,6 +130,11 @@ class ThisMachine(ProcessSystem, CommandSystem):
         if self._page is not None:
             self._page.run_now = lambda: RunNow.of(run.watcher.telemetry)
         return run
+
+    def gathering_for(self, run: DraftedRun | None) -> None:
+        """Let the page show it, until this machine has a run."""
+        if self._page is not None and self._running is None:
+            self._page.run_now = partial(RunNow, drafted=run)
 
     def is_voting(self, name: str) -> bool:
         """Answer from the run's newest status."""

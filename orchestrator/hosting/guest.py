@@ -20,7 +20,7 @@ from orchestrator.hosting.duties import TICK_S, Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.lab_seats import seated
 from orchestrator.hosting.folder.settings import kept_url, with_club_store
-from orchestrator.hosting.folder.start import RESTART_S, printable, start_lines, take_over_folder
+from orchestrator.hosting.folder.start import RESTART_S, TO_CONFIRM, printable, start_lines, take_over_folder
 from orchestrator.hosting.folder.stored_state import (
     StoredState,
     keep_notice,
@@ -29,6 +29,7 @@ from orchestrator.hosting.folder.stored_state import (
     standing_of,
 )
 from orchestrator.hosting.formats.notice import Application, Correction, Notice, write_founders
+from orchestrator.hosting.formats.versions import DraftedRun
 from orchestrator.hosting.job_end import REMOVED_JOB, awaits_continuation, note_continuation, nothing_left, tell_of_end
 from orchestrator.hosting.life import events as life
 from orchestrator.hosting.life.driver import LifeDriver
@@ -198,6 +199,7 @@ class GuestCommand:
             case life.Inspect():
                 return life.Inspected(self._inspect())
             case life.Ask(draft):
+                self._system.gathering_for(DraftedRun(draft.notice.number, draft.notice.versions) if draft else None)
                 return self._ask(draft)
             case life.Confirm():
                 self._confirm()
@@ -271,9 +273,7 @@ class GuestCommand:
                 command = f"tessera join --approve {self.ticket.run_id}"
                 self.waiting.wait(f"this lab has yet to approve the run, with `{command}`", ASK_S)
             else:
-                self.waiting.wait(
-                    "you have yet to confirm the founders, on your page or with `tessera trustee approve`", ASK_S
-                )
+                self.waiting.wait(TO_CONFIRM, ASK_S)
 
     def _request(self, draft: Answer | None) -> bytes:
         """Return this machine's application to a notice, for which it is measured once."""

@@ -42,6 +42,7 @@ from orchestrator.hosting.folder.stored_state import (
     mark_given_up,
 )
 from orchestrator.hosting.formats.notice import Notice
+from orchestrator.hosting.formats.versions import DraftedRun
 from orchestrator.hosting.host_drafts import RunDrafter
 from orchestrator.hosting.host_lobby import HostLobby, awaited_after_restore
 from orchestrator.hosting.host_site import inspect_folder, prepare_site
@@ -406,6 +407,7 @@ class HostCommand:
             case life.Inspect():
                 return life.Inspected(self._inspect())
             case life.Draft(goal):
+                self._system.gathering_for(DraftedRun(goal.number, goal.versions))
                 notice = self._drafter.draft(self._training, goal)
                 self._duties.offered = self._drafter.tokens
                 return life.Drafted(notice)

@@ -23,6 +23,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.greeting import Greeter, greet_all
 from orchestrator.doctor.path import measure_speed
 from orchestrator.hosting.folder.host_record import Training
+from orchestrator.hosting.formats.versions import DraftedRun
 from orchestrator.hosting.network.asking import NETWORK, Network
 from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.hosting.network.meeting import MeetingPort
@@ -61,6 +62,9 @@ class System(JoiningSystem):
         return LobbyDisplay(config.telemetry, console)
 
     # This machine
+
+    def gathering_for(self, run: DraftedRun | None) -> None:
+        """Hear for which run the host gathers people now, if any."""
 
     def offer(self, config: RunConfig, name: str) -> Offer:
         """Measure what it can hold and compute."""

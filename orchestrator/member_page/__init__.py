@@ -4,6 +4,7 @@ page.py             opens it for as long as `tessera host` or `tessera join` run
 server.py           its server, and the routes about the club
 access.py           who may use which of them
 club_view.py        the club as a member thinks of it
+activity.py         what it does now, and what it waits for
 command_routes.py   invite, add a file, choose a version, back up and export, each as a `tessera` command
 jobs.py             runs those commands, and keeps what they print
 chat_routes.py      the routes of the chat

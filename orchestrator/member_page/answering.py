@@ -71,6 +71,8 @@ class ClubModel:
     """Returns the access to the gateway. Raises ApiError while there is none."""
     awaited: Callable[[], str]
     """Returns a sentence about who has to be on, or an empty text if that is not known."""
+    default: Callable[[], str] = str
+    """Returns a name of the version that answers by default now. Another may take over while a question waits."""
 
 
 async def write_answer(model: ClubModel, question: Question, answer: Answer, *, wait_s: float) -> None:
@@ -81,7 +83,8 @@ async def write_answer(model: ClubModel, question: Question, answer: Answer, *, 
     deadline = time.monotonic() + wait_s
     while True:
         try:
-            await _read(model.gateway(), question, answer)
+            gateway = model.gateway()
+            await _read(gateway, question, answer, question.model or await asyncio.to_thread(model.default))
             return
         except ApiError as error:
             problem = str(error)
@@ -100,7 +103,7 @@ async def write_answer(model: ClubModel, question: Question, answer: Answer, *, 
         await asyncio.sleep(RETRY_S)
 
 
-async def _read(gateway: GatewayAccess, question: Question, answer: Answer) -> None:
+async def _read(gateway: GatewayAccess, question: Question, answer: Answer, version: str) -> None:
     """Raises ApiError with the gateway's sentence, aiohttp.ClientError and TimeoutError."""
     body = question.model_dump(exclude={"turns"}, exclude_none=True) | {"stream": True}
     async with gateway.session.get(f"{gateway.url}/v1/models", headers=gateway.headers) as reply:
@@ -118,6 +121,7 @@ async def _read(gateway: GatewayAccess, question: Question, answer: Answer) -> N
         if not reply.ok:
             _checked(await reply.json(), reply.status)
         answer.state = "writing"
+        answer.model = version
         answer.note = ""
         answer.left_out = unsent + int(reply.headers.get(LEFT_OUT_HEADER, 0))
         async for line in reply.content:

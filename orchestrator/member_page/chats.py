@@ -34,7 +34,6 @@ class ModelName(BaseModel):
     """As in `Answer`."""
 
     asked: str = ""
-    model: str = ""
 
 
 class Message(Sampling):
@@ -121,7 +120,7 @@ class Chats:
 
     async def ask(self, chat: Chat, message: Message, model: ClubModel) -> None:
         """Store a question, and begin its answers."""
-        answers = [Answer(asked=one.asked, model=one.model, state="waiting") for one in message.models]
+        answers = [Answer(asked=one.asked, model=one.asked, state="waiting") for one in message.models]
         exchange = Exchange(question=message.question, answers=answers, system=message.system)
         async with self._lock:
             if obstacle := self._obstacle(chat):

@@ -14,52 +14,67 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import Conversation
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.stored_state import RESTORED, standing_of
-from orchestrator.hosting.formats.approval import approval_lines
+from orchestrator.hosting.folder.stored_state import RESTORED
 from orchestrator.hosting.formats.charters import trustee_name
-from orchestrator.hosting.formats.versions import Phase, Version, is_worse, version_of
+from orchestrator.hosting.formats.versions import DraftedRun, Version, VersionState, is_worse, version_of
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import RememberedHost
 from orchestrator.hosting.versions.contributions import Contribution, Contributions, State, accepted_files
 from orchestrator.hosting.versions.version_sources import CHOSEN
+from orchestrator.member_page.activity import Activity, Training, activity_of, has_met, present_in
 from orchestrator.telemetry.incidents.incident import names
-from orchestrator.telemetry.incidents.waiting import CUT_OFF, needed_people, only_way, waiting_for
+from orchestrator.telemetry.incidents.waiting import only_way
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 Json = dict[str, Any]
 MAX_SAMPLED = 3
 MAX_QUESTION = 500
 ORDINARY_QUESTIONS = ("What is 2+2?", "Give me a tip for better sleep.")
-UNCONFIRMED = "Training begins once all founders have confirmed their list."
 FROM_BACKUP = "This is what your backup had. It may be out of date until this machine reaches another member."
 
 
-def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str, *, is_brief: bool = False) -> Json:
+def club_view(
+    club: ClubFolder,
+    status: MeshStatus | None,
+    waiting: str,
+    *,
+    next_run: DraftedRun | None = None,
+    is_brief: bool = False,
+) -> Json:
     """Return all that the page shows of a club. Raises ValueError, OSError.
 
     Args:
         club: as this machine has stored it.
         status: of its run, if one is under way here.
         waiting: what this machine's command waits for, if anything.
+        next_run: the one for which the host has gathered people last.
         is_brief: whether the run has waited no longer than it does between two versions.
     """
+    if status is not None and status.phase in (RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED):
+        status = None  # it says who was on, and no longer who is
+        waiting = waiting or "this machine's run has ended"
     notice = club.notice
-    versions = club.versions()
+    is_gathering = next_run is not None and (next_run.number > notice.number or not notice.founders)
+    drafted = next_run.versions if next_run and is_gathering else ()
+    versions = _with_drafted(club.versions(), drafted)
     rules = Governance(club) if notice.charters else None
     host = rules.charter.host if rules else notice.host
-    founding = _founding(club, status)
-    is_passing = is_brief and is_changing_runs(status, host)
-    needed = waiting or _waiting_for(status, host, is_passing=is_passing)
+    now = activity_of(club, status, waiting, host, drafted, is_brief=is_brief)
+    rows = [_version(one, versions, notice.answering, now) for one in reversed(versions)]
+    is_unfinished = bool(versions) and versions[-1].state is VersionState.TRAINING
     view: Json = {
-        "doing": UNCONFIRMED if founding else _doing(club, status),
-        "waiting": needed[:1].upper() + needed[1:],
-        "needed": "" if founding or is_passing else who_has_to_be_on(status),
-        "founding": founding,
-        "has_begun": bool(notice.founders) and not founding,
-        "outdated": FROM_BACKUP if (club.folder / RESTORED).exists() and not _has_met(status) else "",
-        "progress": _progress(notice.in_training, status),
+        "doing": now.doing,
+        "waiting": now.waiting[:1].upper() + now.waiting[1:],
+        "needed": now.needed,
+        "founding": now.founding,
+        "is_working": now.answers or now.training is Training.UNDER_WAY,
+        "is_starting": status is None and not waiting and not drafted,
+        "answering": notice.answering,
+        "unfinished": rows[0] | {"is_drafted": bool(drafted)} if is_unfinished else None,
+        "outdated": FROM_BACKUP if (club.folder / RESTORED).exists() and not has_met(status) else "",
+        "progress": _progress(notice.in_training, status) if now.training is not Training.NOT_BEGUN else None,
         "people": _people(club, rules, status),
-        "versions": [_version(one, versions, notice.answering) for one in reversed(versions)],
+        "versions": rows,
         "safety": list(_safety(rules, status)),
         "is_host": host == club.folder.name,
         "files": [],
@@ -71,59 +86,12 @@ def club_view(club: ClubFolder, status: MeshStatus | None, waiting: str, *, is_b
     return view
 
 
-def who_has_to_be_on(status: MeshStatus | None) -> str:
-    """Return one short sentence about the people without whom the model cannot answer, or an empty text."""
-    people = [] if status is None else needed_people(status)
-    return f"Waiting for {names(people)} to be on." if people else ""
-
-
-def is_changing_runs(status: MeshStatus | None, host: str) -> bool:
-    """Whether a run looks as it does between two versions: the host leaves first, and then all start again."""
-    if status is None or status.phase == RunPhase.STARTING:
-        return True
-    return bool(needed_people(status)) and any(one.name == host and one.state == "left" for one in status.participants)
-
-
-def _waiting_for(status: MeshStatus | None, host: str, *, is_passing: bool) -> str:
-    if status is None or (is_passing and status.phase == RunPhase.STARTING):
-        return "starting"
-    if is_passing:
-        return f"{host}'s machine may be starting the next run"
-    text = waiting_for(status)
-    return text.removesuffix(CUT_OFF) if needed_people(status) == [host] else text  # she has the open port
-
-
-def _has_met(status: MeshStatus | None) -> bool:
-    """Whether this machine is in a run that has begun, and lacks nobody."""
-    is_under_way = status is not None and status.phase in (RunPhase.TRAINING, RunPhase.SERVING)
-    return is_under_way and not who_has_to_be_on(status)
-
-
-def _founding(club: ClubFolder, status: MeshStatus | None) -> list[str]:
-    """Return the list of founders with its code, for as long as the first run may wait for their confirmation."""
-    notice = club.notice
-    if not (notice.is_first and notice.founders and [one.admission for one in notice.charters] == ["trustees"]):
-        return []
-    if status is not None and status.phase != RunPhase.STARTING:
-        return []
-    has_history = standing_of(club.folder, club.folder / club.folder.name, notice).has_history
-    return [] if has_history else list(approval_lines(notice))
-
-
-def _doing(club: ClubFolder, status: MeshStatus | None) -> str:
-    notice = club.notice
-    version = notice.in_training
-    if notice.phase is Phase.GATHERING:
-        return f"{notice.host} gathers the members."
-    if not _has_met(status):
-        if version is None:
-            return f"Version {notice.answering} does not answer yet."
-        return f"Version {version.number} is not finished yet."
-    answers = f"Version {notice.answering} answers."
-    if version is None:
-        return answers
-    answers_meanwhile = notice.answering and notice.settings.get("serve.published")
-    return f"Version {version.number} is being trained. {answers if answers_meanwhile else ''}".strip()
+def _with_drafted(stored: list[Version], drafted: Sequence[Version]) -> list[Version]:
+    """The next run knows how the stored training has ended, and may have a further version."""
+    if not drafted:
+        return stored
+    ended = {one.number: one for one in stored if one.state is not VersionState.TRAINING}
+    return sorted(({one.number: one for one in drafted} | ended).values(), key=lambda one: one.number)
 
 
 def _progress(version: Version | None, status: MeshStatus | None) -> Json | None:
@@ -138,7 +106,7 @@ def _people(club: ClubFolder, rules: Governance | None, status: MeshStatus | Non
     present = {club.folder.name}
     if status is not None:
         stages |= status.away | {one.name: one.stage for one in status.participants}
-        present = {one.name for one in status.participants if one.state not in ("dead", "left")}
+        present = present_in(status)
     trustees = {trustee_name(rules.charters, one) for one in rules.charter.trustees} if rules else set()
     host = rules.charter.host if rules else club.notice.host
     return [
@@ -155,12 +123,20 @@ def _people(club: ClubFolder, rules: Governance | None, status: MeshStatus | Non
     ]
 
 
-def _version(version: Version, versions: list[Version], answering: int) -> Json:
-    other = version_of(versions, answering)
-    is_held_back = other is not None and version.number > answering and version.is_usable and is_worse(version, other)
+def _state(version: Version, answering: Version | None, now: Activity) -> str:
+    if version.state is VersionState.TRAINING:
+        return now.training
+    if answering is None or not version.is_usable:
+        return version.state
+    if version.number == answering.number:
+        return "answers" if now.answers else "silent"
+    return "worse" if version.number > answering.number and is_worse(version, answering) else version.state
+
+
+def _version(version: Version, versions: list[Version], answering: int, now: Activity) -> Json:
     return {
         "number": version.number,
-        "state": "answers" if version.number == answering else "worse" if is_held_back else version.state.value,
+        "state": _state(version, version_of(versions, answering), now),
         "is_usable": version.is_usable,
         "loss": version.loss,
         "first_loss": version.first_loss,

@@ -72,6 +72,7 @@ class CommandRoutes:
             "train": self._train,
             "serve": lambda form: self._change_version(f"--serve={form.version}"),
             "abandon": lambda form: self._change_version("--abandon"),
+            "cancel": lambda form: self._cancel_version(),
             "backup": self._backup,
             "export": self._export,
             "export/withdraw": self._withdraw_export,
@@ -146,12 +147,22 @@ class CommandRoutes:
 
     def _change_version(self, *asked: str) -> None:
         """A command that would be refused has to leave the running one alone, so it is checked first."""
+        hand_over = self._checked_hand_over()
+        arguments = self._host_command(*asked)
+        self._jobs.start("version", [*arguments, "--check"], partial(hand_over, arguments))
+
+    def _cancel_version(self) -> None:
+        """While the members are gathered, only this process knows of the version. A check would find no change."""
+        self._checked_hand_over()(self._host_command("--abandon"))
+
+    def _checked_hand_over(self) -> HandOver:
         self._check_host()
         if self._hand_over is None:
             raise ValueError("A program has started this host, and only that program can choose its versions.")
-        own = [f"--name={self._folder.name}", f"run_id={self._folder.parent.name}", *self._settings]
-        arguments = ["host", *own, *asked]
-        self._jobs.start("version", [*arguments, "--check"], partial(self._hand_over, arguments))
+        return self._hand_over
+
+    def _host_command(self, *asked: str) -> list[str]:
+        return ["host", f"--name={self._folder.name}", f"run_id={self._folder.parent.name}", *self._settings, *asked]
 
     # Everybody
 

@@ -34,13 +34,15 @@ from orchestrator.gateway.server import MAX_BODY, preflight, refusal
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.start import RESTART_S
 from orchestrator.hosting.folder.stored_state import RESTORED
+from orchestrator.hosting.formats.versions import DraftedRun
 from orchestrator.hosting.people.consents import open_questions
 from orchestrator.hosting.versions.contributions import Contributions
 from orchestrator.hosting.versions.file_check import show_contribution
 from orchestrator.member_page.access import VISITOR, Visitor, admit, check_runs_commands
+from orchestrator.member_page.activity import is_changing_runs, is_trained, who_has_to_be_on
 from orchestrator.member_page.answering import ClubModel, GatewayAccess
 from orchestrator.member_page.chat_routes import ChatRoutes
-from orchestrator.member_page.club_view import club_view, is_changing_runs, sample_questions, who_has_to_be_on
+from orchestrator.member_page.club_view import club_view, sample_questions
 from orchestrator.member_page.command_routes import CommandRoutes
 from orchestrator.member_page.corrections import Corrections
 from orchestrator.output.own_account import is_own_transport
@@ -50,7 +52,7 @@ from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.trustee.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.page")
-SCRIPTS = ("page.js", "commands.js", "chat.js", "exchange.js", "history.js", "models.js", "dom.js")
+SCRIPTS = ("page.js", "commands.js", "chat.js", "exchange.js", "history.js", "models.js", "keys.js", "dom.js")
 PAGE_HEADER = "X-Tessera-Page"
 """A tab sends back the id of the page that it has opened, since another club may get the port between two runs."""
 OTHER_CLUB = "Another club has this address now. Your terminal shows the new address of your page."
@@ -80,6 +82,8 @@ class RunNow:
     gateway: PageProxy | None = None
     details: str = ""
     """The address of the page with its plots."""
+    drafted: DraftedRun | None = None
+    """What this machine has heard of the run, before it has one."""
 
     @staticmethod
     def of(telemetry: Telemetry | None) -> RunNow:
@@ -204,7 +208,11 @@ class PageServer:
         return web.json_response(await asyncio.to_thread(lambda: sample_questions(self._membership(), number)))
 
     def _model_for(self, visitor: Visitor) -> ClubModel:
-        return ClubModel(partial(self._gateway, visitor), self._awaited)
+        return ClubModel(partial(self._gateway, visitor), self._awaited, self._answering)
+
+    def _answering(self) -> str:
+        club = self._membership()
+        return f":v{club.notice.answering}" if club is not None and club.notice.answering else ""
 
     def _awaited(self) -> str:
         now = self._run_now()
@@ -231,7 +239,8 @@ class PageServer:
     def _trains_first_version(self) -> bool:
         if (club := self._membership()) is None:
             return False
-        return club.notice.in_training is not None and not club.notice.settings.get("serve.published")
+        is_silent = club.notice.in_training is not None and not club.notice.settings.get("serve.published")
+        return is_silent and not is_trained(club, self._run_now().status)
 
     def _why_no_answers(self) -> str:
         if self._trains_first_version():
@@ -308,7 +317,8 @@ class PageServer:
             {"code": one.code, "lines": one.lines, "can_refuse": bool(one.refuse)} for one in open_questions(club)
         ]
         own = {"questions": questions, "feedback": Corrections(self._folder).items(self._keys)}
-        return view | club_view(club, now.status, self._waiting(), is_brief=self._is_brief(club, now.status)) | own
+        is_brief = self._is_brief(club, now.status)
+        return view | club_view(club, now.status, self._waiting(), next_run=now.drafted, is_brief=is_brief) | own
 
     async def _own_credit(self, request: web.Request) -> web.Response:
         club = await asyncio.to_thread(self._membership)

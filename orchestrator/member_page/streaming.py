@@ -44,6 +44,8 @@ class Changes:
             self._html = html
         if answer.reasoning != sent.reasoning:
             change["more_reasoning"] = answer.reasoning[len(sent.reasoning) :]
+        if answer.model != sent.model:
+            change["model"] = answer.model
         if (answer.state, answer.note, answer.left_out) != (sent.state, sent.note, sent.left_out):
             change |= {"state": answer.state, "note": answer.note, "left_out_note": left_out_note(answer.left_out)}
         self._sent = answer.model_copy()

@@ -28,6 +28,7 @@ RESTART_S = 60.0
 """The time that the members' commands usually need at most to go from one run to the next. Nobody is missed before."""
 FOLLOWING = "The members who are on follow by themselves, which takes a moment."
 """What a host who gathers people says during that time."""
+TO_CONFIRM = "you have yet to confirm the founders, on your page or with `tessera trustee approve`"
 MAX_NAMED = 12
 
 

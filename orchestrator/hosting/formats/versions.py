@@ -121,6 +121,15 @@ class Version:
         return self.number == other.number and (self.run == other.run or not self.run or not other.run)
 
 
+@dataclass(frozen=True)
+class DraftedRun:
+    """A run for which the host gathers people. No folder has it until they have come."""
+
+    number: int
+    """That of its notice."""
+    versions: tuple[Version, ...]
+
+
 def loss_before(version: Version, answering: Version) -> float | None:
     """Return the loss of the version that answers on the validation set of a new one, if that is known."""
     if version.parent == answering.number and version.first_loss is not None:

@@ -1,11 +1,12 @@
 // The open conversation. The member's machine keeps it and writes its answers; a tab shows it, and says what to add.
-import {byId, call, drafts, isSending, json, reasonOf, withCode} from '/dom.js';
-import {draftNames, exchangeView, fill} from '/exchange.js';
+import {NO_CONNECTION, byId, call, drafts, isSending, json, poll, reasonOf, withCode} from '/dom.js';
+import {draftNames, exchangeView, fill, isOpen} from '/exchange.js';
 import {listConversations, showHistory} from '/history.js';
 import {chosenModels} from '/models.js';
 
 const EMPTY = {exchanges: [], under_way: null, revision: '', problem: ''};
 const AGAIN_MS = 200;
+const CUT_OFF = 'The connection has ended before this answer did.';
 
 const chat = {name: '', draw, change, ask, judge};
 let shown = EMPTY;
@@ -86,15 +87,18 @@ async function* linesOf(reply) {
 async function followAnswer(exchange, place, signal) {
   const reply = await call(`${pathOf(chat.name)}/answers/${place}?exchange=${exchange}`, {signal});
   if (reply.status === 204) return;
-  const answer = {html: '', reasoning: ''};
+  const answer = {model: '', text: '', html: '', reasoning: ''};
   for await (const lines of linesOf(reply)) {
     for (const {more_html, kept_html, more_reasoning, more_text, ...replaced} of lines) {
       if (more_html !== undefined) answer.html = answer.html.slice(0, kept_html) + more_html;
       answer.reasoning += more_reasoning ?? '';
+      answer.text += more_text ?? '';
       Object.assign(answer, replaced);
     }
+    if (!answer.state || signal.aborted) continue;
+    Object.assign(shown.exchanges.find(one => one.place === exchange)?.answers[place] ?? {}, answer);
     const view = byId('exchanges').querySelectorAll(`[data-place="${exchange}"] .answer`)[place];
-    if (view && answer.state && !signal.aborted) keepingEnd(() => fill(view, answer));
+    if (view) keepingEnd(() => fill(view, answer));
   }
 }
 
@@ -115,16 +119,31 @@ async function follow(exchange) {
   await refreshChat();
 }
 
+// Without the machine, nothing is known to be under way. The next reply has the whole conversation again.
+function showCutOff() {
+  if (shown.under_way === null) return;
+  const ended = answer => isOpen(answer) ? {...answer, state: 'partial', note: CUT_OFF} : answer;
+  const exchanges = shown.exchanges.map(exchange => ({...exchange, answers: exchange.answers.map(ended)}));
+  show({...shown, exchanges, under_way: null, revision: ''});
+}
+
+// The machine answers again, or takes this browser for somebody else.
+export function reconnectChat() {
+  if (byId('problem').textContent === NO_CONNECTION) tell('');
+  list();
+}
+
 export async function refreshChat() {
   if (changes || chat.name === drafts.get('unused') && !drafts.get(`${chat.name}/sent`)) return;
   const own = ++turn;
   try {
-    const view = await json(`${pathOf(chat.name)}?known=${shown.revision}`);
+    const view = await poll(`${pathOf(chat.name)}?known=${shown.revision}`, () => own === turn && showCutOff());
     if (own === turn) show(view ?? shown);
   } catch (error) {
     if (own !== turn) return;
-    if (error.status === 404) show(EMPTY);
-    if (error.status === 400) tell(error.message);
+    if (error.status === 404 || error.status === 401) show(EMPTY);
+    else if (error.status === 400) tell(error.message);
+    else showCutOff();
   }
 }
 
@@ -199,6 +218,7 @@ async function open(name) {
 async function remove(name) {
   try {
     await call(pathOf(name), {method: 'DELETE'});
+    document.dispatchEvent(new Event('club-changed'));  // its corrections have gone with it
     await (name === chat.name ? open(unusedName()) : list());
   } catch (error) {
     tell(reasonOf(error));

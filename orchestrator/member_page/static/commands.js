@@ -6,6 +6,8 @@ const shown = new Map();
 const forms = [...document.querySelectorAll('#commands form')];
 const formOf = kind => forms.find(one => one.dataset.kind === kind);
 const isHandingOver = (kind, job) => kind === 'version' && job?.state === 'done';
+// A machine that is starting may have been asked for another version already, and does not know that yet.
+export const isChangingVersion = view => view.is_starting || isHandingOver('version', view.commands.jobs.version);
 const changed = () => document.dispatchEvent(new Event('club-changed'));
 
 // Shows a refusal at the form of its kind, and keeps a second click from asking twice.
@@ -66,7 +68,7 @@ function showJob(form, job) {
   if (shown.get(form.dataset.kind) === signature) return;
   shown.set(form.dataset.kind, signature);
   form.querySelector('.result').replaceChildren(...job ? result(form.dataset.kind, job) : []);
-  form.querySelector('.start').disabled = job?.state === 'running' || isHandingOver(form.dataset.kind, job);
+  form.querySelector('.start').disabled = job?.state === 'running';
   form.querySelector('.output')?.scrollTo(0, form.dataset.kind === 'invite' ? 0 : 1e6);
   if (job) form.parentElement.open = true;
 }
@@ -78,10 +80,30 @@ function offerVersions(select, options) {
   select.replaceChildren(...options.map(([value, label]) => new Option(label, value, false, String(value) === chosen)));
 }
 
-export function showCommands({commands, versions = [], files = [], takes_files, has_begun}) {
+function willLearn({unfinished, doing, is_starting, files = []}) {
+  if (unfinished) return doing;
+  if (is_starting) return 'This machine is starting.';
+  const fresh = files.filter(one => one.state === 'accepted').map(one => one.file);
+  if (!fresh.length) return 'No accepted file is new, so it learns the data of the last version.';
+  return `It learns ${fresh.join(', ')}, beside the data of the last version.`;
+}
+
+function showNextVersion(view) {
+  const {unfinished} = view;
+  const offersStart = !unfinished && !isChangingVersion(view);
+  byId('will-learn').textContent = willLearn(view);
+  byId('version-title').textContent = unfinished ? `Version ${unfinished.number}` : 'Train the next version';
+  byId('version-options').hidden = formOf('version').querySelector('.start').hidden = !offersStart;
+  byId('abandon').hidden = !unfinished || unfinished.state === 'trained';
+  byId('abandon-for-good').textContent = unfinished?.is_drafted ? 'Do not train it' : 'Discard what it has learned so far';
+  byId('abandon-for-good').onclick = () => post('version', unfinished.is_drafted ? 'cancel' : 'abandon');
+}
+
+export function showCommands(view) {
+  const {commands, versions = [], takes_files, answering} = view;
   byId('commands').hidden = !commands;
   if (!commands) return;
-  const usable = versions.filter(one => one.is_usable).sort((a, b) => (b.state === 'answers') - (a.state === 'answers'));
+  const usable = versions.filter(one => one.is_usable).sort((a, b) => (b.number === answering) - (a.number === answering));
   const options = usable.map(one => [one.number, `Version ${one.number}`]);
   const offered = {
     invite: commands.invites,
@@ -96,15 +118,7 @@ export function showCommands({commands, versions = [], files = [], takes_files, 
   }
   offerVersions(formOf('export').elements.version, options);
   offerVersions(formOf('version').elements.version, [[0, 'the version that answers'], ...options]);
-  const fresh = files.filter(one => one.state === 'accepted').map(one => one.file);
-  const training = versions.find(one => one.state === 'training');
-  byId('will-learn').textContent = training ? `Version ${training.number} ${has_begun ? 'is being trained' : 'has yet to begin'}.`
-    : fresh.length ? `It learns ${fresh.join(', ')}, beside the data of the last version.`
-      : 'No accepted file is new, so it learns the data of the last version.';
-  byId('version-title').textContent = training ? 'The version in training' : 'Train the next version';
-  byId('version-options').hidden = Boolean(training);
-  byId('abandon').hidden = !training;
-  formOf('version').querySelector('.start').hidden = Boolean(training);
+  showNextVersion(view);
 }
 
 for (const form of forms) {
@@ -119,4 +133,3 @@ for (const form of forms) {
   }
   form.querySelector('select')?.addEventListener('change', ({target}) => { target.dataset.chosen = target.value; });
 }
-byId('abandon-for-good').onclick = () => post('version', 'abandon');

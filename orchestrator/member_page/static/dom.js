@@ -62,39 +62,51 @@ export const drafts = {
 };
 
 // Not `localStorage.key`, which is a method of every storage.
+export const storedKey = () => localStorage.getItem('key');
 export const keepKey = key => localStorage.setItem('key', key);
 
-// The QR code has the key after a #, which a browser sends to nobody.
-function takeKeyOfLink() {
-  const given = new URLSearchParams(location.hash.slice(1)).get('key');
-  if (!given) return false;
-  keepKey(given);
-  history.replaceState(null, '', '/');
-  return true;
-}
-takeKeyOfLink();
-addEventListener('hashchange', () => takeKeyOfLink() && location.reload());
-
+export const NO_CONNECTION = 'No connection. Tessera has ended on this member\'s machine, or is starting again.';
+const SILENCE_MS = 6000;
+const POLL_MS = 120000;
 let pageId = null; // Another club may get this port between two runs, and then refuses this tab.
 
-export async function call(path, {method, body, file, signal} = {}) {
-  const key = localStorage.getItem('key');
+async function request(path, key, {method, body, file, signal}) {
   const headers = key ? {Authorization: `Bearer ${key}`} : {};
   if (pageId) headers['X-Tessera-Page'] = pageId;
   const content = file ?? (body && JSON.stringify(body));
   const reply = await fetch(path, {method: method ?? (body ? 'POST' : 'GET'), body: content, headers, signal});
   pageId ??= reply.headers.get('X-Tessera-Page');
+  return reply;
+}
+
+let keyChecked = null;
+export const holdCallsUntil = check => { keyChecked = check; };
+
+// A refused key stays stored, since it may work again. Only the member's own browser, which needs none, drops it.
+export async function call(path, options = {}) {
+  if (!options.key) await keyChecked;
+  const key = options.key ?? storedKey();
+  let reply = await request(path, key, options);
+  if (reply.status === 401 && key && !options.key) {
+    const without = await request(path, null, options);
+    if (without.status !== 401) reply = without;
+    if (without.ok && key === storedKey()) localStorage.removeItem('key');
+  }
   if (reply.ok) return reply;
   const message = (await reply.json().catch(() => null))?.error?.message ?? 'This machine has refused that.';
-  if (reply.status === 401 && key === localStorage.getItem('key')) {
-    localStorage.removeItem('key');
-    if (byId('key').hidden) byId('key-why').replaceChildren(...withCode(message));
-    byId('key').hidden = false;
-  }
   throw Object.assign(new Error(message), {status: reply.status});
 }
 
 export const json = async (path, options) => (await call(path, options)).json();
 
-export const reasonOf = error =>
-  error instanceof TypeError ? 'No connection. The club may be starting again, or its command has ended.' : error.message;
+// A machine that starts again, sleeps or has left the network refuses nothing. It only stays silent.
+export async function poll(path, onSilence = () => {}) {
+  const timer = setTimeout(onSilence, SILENCE_MS);
+  try {
+    return await json(path, {signal: AbortSignal.timeout(POLL_MS)});
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+export const reasonOf = error => error instanceof TypeError || error instanceof DOMException ? NO_CONNECTION : error.message;

@@ -2,7 +2,7 @@
 import {button, copyButton, drafts, isSending, make, withCode, written} from '/dom.js';
 import {labelOf} from '/models.js';
 
-const isOpen = answer => answer.state === 'waiting' || answer.state === 'writing';
+export const isOpen = answer => answer.state === 'waiting' || answer.state === 'writing';
 
 // An editor is open for as long as its draft exists, so it also is after a reload.
 export function draftNames(chat, exchange) {
@@ -82,6 +82,7 @@ export function fill(view, answer) {
   const text = view.querySelector('.text');
   if (text) setHtml(text, answer.html);
   view.dataset.state = answer.state;
+  view.querySelector('h3').textContent = labelOf(answer.model);
   view.querySelector('details').hidden = !answer.reasoning;
   view.querySelector('details p').textContent = answer.reasoning;
   view.querySelector('.left-out').textContent = answer.left_out_note;
@@ -109,7 +110,7 @@ function answerView(chat, exchange, place) {
   const submit = correction => chat.judge({exchange: exchange.place, answer: place, correction});
   const view = make(
     'article', `answer${isChosen ? ' chosen' : ''}`,
-    make('h3', '', labelOf(answer.model)),
+    make('h3', ''),
     make('p', 'left-out hint'),
     make('details', '', make('summary', '', 'Reasoning'), written('p', '')),
     isEdited ? editor(chat, draft, {label: 'The right answer', verb: 'Keep correction', submit}) : written('div', 'text'),

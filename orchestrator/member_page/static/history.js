@@ -21,7 +21,7 @@ function filter() {
 }
 
 export async function listConversations(openName, actions) {
-  const titles = await json('/api/conversations').catch(() => null);
+  const titles = await json('/api/conversations').catch(error => error.status === 401 ? [] : null);
   const signature = JSON.stringify([titles, openName()]);
   if (!titles || signature === drawn) return;
   drawn = signature;

@@ -1,29 +1,30 @@
 // The choice of the version that answers, and of a second one beside it.
-import {byId, json} from '/dom.js';
+import {byId, poll} from '/dom.js';
 
-let answering = 0;
+let listed = [];  // stays while the gateway is away, so that the member's choice does, too
 
 export function labelOf(model) {
   const choice = model.match(/:(base|v(\d+))$/);
   return !choice ? 'The model' : choice[2] ? `Version ${choice[2]}` : 'Base model';
 }
 
+// An empty name means the version that answers when the question's turn comes.
 export function chosenModels() {
   const names = [byId('model').value, ...byId('second').selectedIndex > 0 ? [byId('second').value] : []];
-  return names.map(asked => ({asked, model: asked || (answering ? `:v${answering}` : '')}));
+  return names.map(asked => ({asked}));
 }
 
-// Offers the versions that can answer now, and keeps the member's choice.
-export async function offerModels(number) {
-  answering = number;
-  const listed = await json('/v1/models').catch(() => null);
-  const others = (listed?.data ?? []).slice(1).map(one => one.id).filter(id => !id.endsWith(`:v${number}`));
-  const models = [['', number ? `Version ${number}` : 'The model'], ...others.map(id => [id, labelOf(id)])];
+// Offers the versions that the stages hold, and keeps the member's choice.
+export async function offerModels(answering) {
+  listed = (await poll('/v1/models').catch(() => null))?.data ?? listed;
+  const others = listed.slice(1).map(one => one.id).filter(id => !id.endsWith(`:v${answering}`));
+  const models = [['', answering ? `Version ${answering}` : 'The model'], ...others.map(id => [id, labelOf(id)])];
   const signature = JSON.stringify(models);
-  if (byId('model').dataset.models === signature || (!listed && byId('model').length)) return;
+  if (byId('model').dataset.models === signature) return;
   byId('model').dataset.models = signature;
   const first = byId('model').value;
-  const second = byId('second').selectedIndex > 0 ? byId('second').value : null;
+  let second = byId('second').selectedIndex > 0 ? byId('second').value : null;
+  if (second === '' && first && !others.includes(first)) second = null;  // it would be compared with itself
   byId('model').replaceChildren(...models.map(([id, label]) => new Option(label, id, false, id === first)));
   const beside = models.map(([id, label]) => new Option(`beside: ${label}`, id, false, id === second));
   byId('second').replaceChildren(new Option('Compare', 'none'), ...beside);

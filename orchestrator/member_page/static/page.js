@@ -1,15 +1,20 @@
 // The club as a member thinks of it. A card is drawn again only when its content has changed.
-import {refreshChat, startChat} from '/chat.js';
-import {letAnswer, showCommands} from '/commands.js';
-import {button, byId, call, json, keepKey, make, reasonOf, withCode, written} from '/dom.js';
+import {reconnectChat, refreshChat, startChat} from '/chat.js';
+import {isChangingVersion, letAnswer, showCommands} from '/commands.js';
+import {NO_CONNECTION, button, byId, call, json, make, poll, reasonOf, storedKey, withCode, written} from '/dom.js';
+import {showRefusal} from '/keys.js';
 import {labelOf, offerModels} from '/models.js';
 
 const REFRESH_MS = 3000;
 const CREDIT_MS = 60000;
-const STATES = {answers: 'answers', worse: 'worse, so it waits', training: 'being trained'};
+const STATES = {silent: 'does not answer now', worse: 'worse, so it waits', training: 'being trained'};
 const cards = new Map();
 let credit = null;
 let creditAt = 0;
+let known = {club: 'Tessera'};  // the newest view that the machine has sent
+let access = null;  // changes with the key, and whenever the machine stops or begins to answer
+let turn = 0;  // a reply to an earlier request is not shown over that to a later one
+let shownTurn = 0;
 
 const number = value => value.toLocaleString('en');
 
@@ -63,32 +68,36 @@ function people({people, me}) {
 }
 
 // The stages answer when a member asks for it, so that a new version costs nobody's time unless she looks.
-function beforeAndAfter({number, parent}) {
+function beforeAndAfter({number, parent}, answering) {
   const list = make('div', 'compared');
   const show = action('Show answers before and after', async () => {
     list.replaceChildren();
     const offered = (await json('/v1/models')).data.map(one => one.id);
     const named = ending => offered.find(id => id.endsWith(ending));
-    const models = [named(`:v${parent}`) ?? named(':base'), named(`:v${number}`) ?? ''];
+    const nameOf = version => version === answering ? '' : named(`:v${version}`);
+    const models = [nameOf(parent) ?? named(':base'), nameOf(number)];
+    if (models[1] === undefined) throw new Error(`The stages do not hold version ${number} while version ${answering} answers.`);
     for (const content of await json(`/api/versions/${number}/questions`)) {
       list.append(written('p', '', make('b', '', content)));
       for (const model of models.filter(one => one !== undefined)) {
         const reply = await call('/api/answer', {body: {turns: [{role: 'user', content}], model, temperature: 0, max_tokens: 48}});
         const {text, state, note} = JSON.parse((await reply.text()).trim().split('\n').at(-1));
         if (state === 'partial' && !text) throw new Error(note);
-        list.append(written('p', '', make('span', 'soft', `${model ? labelOf(model) : `Version ${number}`}: `), text));
+        list.append(written('p', '', make('span', 'soft', `${model ? labelOf(model) : `Version ${answering}`}: `), text));
       }
     }
   });
   return make('div', '', show, list);
 }
 
-function versions({versions, commands, has_begun}) {
+function versions(view) {
+  const {versions, commands, answering} = view;
   if (!versions?.length) return [];
-  const canChoose = commands?.chooses_versions && !versions.some(one => one.state === 'training');
+  const canChoose = commands?.chooses_versions && !view.unfinished && !isChangingVersion(view);
+  const isAnswering = versions.some(one => one.state === 'answers');
   const rows = versions.map(one => make(
     'div', 'item',
-    make('div', 'row', make('b', '', `Version ${one.number}`), make('span', `tag ${one.state}`, one.state === 'training' && !has_begun ? 'not begun' : STATES[one.state] ?? one.state),
+    make('div', 'row', make('b', '', `Version ${one.number}`), make('span', `tag ${one.state}`, STATES[one.state] ?? one.state),
       one.loss !== null && !one.scores.length && make('span', 'end', `loss ${one.loss.toFixed(3)}`)),
     make('p', 'hint', [
       one.first_loss !== null && !one.scores.length && `It began at ${one.first_loss.toFixed(3)}.`,
@@ -96,8 +105,8 @@ function versions({versions, commands, has_begun}) {
     ].filter(Boolean).join(' ')),
     ...one.scores.map(line => make('p', '', line)),
     one.problem && make('p', 'waiting', `Warning: ${one.problem}.`),
-    one.is_usable && one === versions.find(other => other.is_usable) && beforeAndAfter(one),
-    canChoose && one.is_usable && one.state !== 'answers' && button(`Let version ${one.number} answer`, () => letAnswer(one.number)),
+    isAnswering && one === versions.find(other => other.is_usable) && beforeAndAfter(one, answering),
+    canChoose && one.is_usable && one.number !== answering && button(`Let version ${one.number} answer`, () => letAnswer(one.number)),
   ));
   const hasLoss = versions.some(one => one.loss !== null && !one.scores.length);
   return hasLoss ? [...rows, make('p', 'hint', 'The loss is measured on text that was not learned. Lower is better.')] : rows;
@@ -119,12 +128,12 @@ function feedback({feedback, is_at_machine}) {
     action('Remove', () => call(`/api/feedback/${one.name}`, {method: 'DELETE'})),
   ));
   if (!is_at_machine) return [...items, make('p', 'hint', 'The member can contribute these at her own machine.')];
-  const readers = 'Every member will be able to read these, with the earlier turns of their conversations.';
+  const readers = 'Every member will be able to read these, with the earlier turns of their conversations. Until then, deleting a conversation removes its own.';
   const send = action('Contribute them', () => call('/api/contribute', {method: 'POST'}), 'main');
   return [...items, make('p', 'hint', readers), send];
 }
 
-function files({files, next, is_host, is_at_machine, commands}) {
+function files({files, next, is_host, is_at_machine, commands, unfinished}) {
   const items = (files ?? []).map(one => {
     const decide = (label, verdict) => action(label, async element => {
       const {text} = await json('/api/files', {body: {code: one.code, action: verdict}});
@@ -138,11 +147,11 @@ function files({files, next, is_host, is_at_machine, commands}) {
     const title = make('div', 'row', make('span', '', make('b', '', one.file), make('span', 'soft', ` from ${one.person}`)), make('span', 'end tag', one.state));
     return make('div', 'item', title, make('pre', ''), is_at_machine && make('div', 'actions', ...actions));
   });
-  return next && !commands?.chooses_versions ? [...items, make('p', 'hint', 'To train the next version:'), make('p', 'code', next)] : items;
+  return next && !unfinished && !commands?.chooses_versions ? [...items, make('p', 'hint', 'To train the next version:'), make('p', 'code', next)] : items;
 }
 
-function ownCredit() {
-  if (!credit?.name) return [];
+function ownCredit({me}) {
+  if (!me || !credit?.name) return [];
   const tokens = `${number(credit.trained_tokens)} tokens trained and ${number(credit.served_tokens)} answered`;
   return [make('p', '', make('b', '', `${(100 * credit.share).toFixed(2)} %`), ` of the club's work: ${tokens}.`)];
 }
@@ -182,7 +191,7 @@ const waitingFiles = ({files = [], is_host}) => files.filter(one => is_host && o
 
 function draw(view) {
   document.title = byId('title').textContent = view.club;
-  showLine(view.outdated || view.needed || `${view.doing} ${view.waiting && `${view.waiting.replaceAll('`', '')}.`}`.trim(), Boolean(view.needed || view.waiting));
+  showLine(view.outdated || view.needed || `${view.doing} ${view.waiting ? `${view.waiting.replaceAll('`', '')}.` : ''}`.trim(), !view.is_working || Boolean(view.waiting || view.outdated));
   const open = (view.questions?.length ?? 0) + (view.feedback?.length ?? 0) + waitingFiles(view);
   Object.assign(byId('badge'), {textContent: open, hidden: !open});
   for (const [id, title, content] of CARDS) {
@@ -196,19 +205,48 @@ function draw(view) {
   showCommands(view);
 }
 
-async function refresh() {
-  try {
-    const view = await json('/api/club');
-    draw(view);
-    await offerModels(view.versions?.find(one => one.state === 'answers')?.number ?? 0);
-  } catch (error) {
-    showLine(error.status === 401 ? 'This device needs a key.' : reasonOf(error), true);
-    return;
+function noteAccess(state) {
+  const before = access;
+  access = `${state} ${storedKey()}`;
+  if (access !== before) reconnectChat();
+}
+
+// Nothing that the machine has said before is known to be true now, so only the reason stays.
+function showUnreached(error) {
+  const isRefused = error.status === 401;
+  if (isRefused) {
+    known = {club: 'Tessera'};
+    showRefusal(error.message);
   }
+  const hasAsked = !error.status && known.commands?.jobs.version?.state === 'done';
+  const waiting = hasAsked ? 'What you have asked for takes a new start' : '';
+  draw({club: known.club, doing: isRefused ? 'This browser needs a key.' : error.message, waiting});
+  noteAccess(error.status);
+}
+
+async function refresh() {
+  const own = ++turn;
+  const inTurn = show => {
+    if (own < shownTurn) return;
+    shownTurn = own;
+    show();
+  };
+  let view;
+  try {
+    view = await poll('/api/club', () => inTurn(() => showUnreached({message: NO_CONNECTION})));
+  } catch (error) {
+    return inTurn(() => showUnreached({status: error.status, message: reasonOf(error)}));
+  }
+  inTurn(() => {
+    draw(known = view);
+    showRefusal('');
+    noteAccess(200);
+  });
   if (Date.now() > creditAt) {
     creditAt = Date.now() + CREDIT_MS;
     json('/api/credit').then(found => { credit = found; }, () => {});
   }
+  offerModels(known.answering ?? 0);
 }
 
 async function keepFresh() {
@@ -220,16 +258,7 @@ byId('show-club').onclick = byId('doing').onclick = () => {
   byId('club').hidden = !byId('club').hidden;
   byId('show-club').setAttribute('aria-expanded', !byId('club').hidden);
 };
-byId('key').onsubmit = event => {
-  event.preventDefault();
-  const key = byId('key-text').value.trim();
-  if (!/^tsk-\w+$/.test(key)) {  // a browser refuses to send a header with other characters
-    byId('key-why').textContent = 'This is no key. A key begins with tsk- and has only letters and digits.';
-    return;
-  }
-  keepKey(key);
-  location.reload();
-};
 document.addEventListener('club-changed', refresh);
+document.addEventListener('visibilitychange', () => document.hidden || refresh());
 startChat();
 keepFresh();

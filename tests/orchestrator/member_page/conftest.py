@@ -37,6 +37,7 @@ class Page:
         self.stages = served.stages
         self.keys = served.keys
         self.page = page
+        self.port = port
         self.url = f"http://127.0.0.1:{port}"
         self.folder = folder
         self.handed_over = handed_over
@@ -79,10 +80,10 @@ class Page:
 
 
 @contextlib.contextmanager
-def opened(homes, tmp_path, name="Ada", **serve):
+def opened(homes, tmp_path, name="Ada", port=0, **serve):
     folder = site_folder(homes.at(name))
     handed_over = []
-    (port,) = free_ports(1)
+    port = port or free_ports(1)[0]
     (folder / PORT_FILE).write_text(str(port))
     with serving(tmp_path, vocabulary=marked_vocabulary(), choices=CHOICES) as served:
         config = RunConfig()

@@ -11,7 +11,9 @@ from actors.interface.status import RunPhase
 from actors.participant.storage.state_dir import state_folder
 from orchestrator.hosting.duties import Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.stored_state import StoredState
+from orchestrator.hosting.folder.start import TO_CONFIRM
+from orchestrator.hosting.folder.stored_state import StoredState, mark_confirmed, mark_finished
+from orchestrator.hosting.formats.versions import DraftedRun, Version
 from orchestrator.member_page.club_view import FROM_BACKUP, club_view
 from tests.orchestrator.hosting.conftest import under_way  # noqa: F401
 from tests.orchestrator.telemetry import runs
@@ -30,13 +32,17 @@ def status(phase, **states):
     return replace(runs.status(named, 40, 40), phase=phase, stages=3, away=away, hosted=True)
 
 
+def states(view):
+    return [version["state"] for version in view["versions"]]
+
+
 @pytest.mark.parametrize(
     ("now", "is_brief", "waiting", "needed"),
     [
         (None, True, "Starting", ""),
         (status(RunPhase.STARTING, Bo="dead"), True, "Starting", ""),
         (status(RunPhase.STARTING, Bo="dead"), False, "Waiting for Bo (stage 2)", "Waiting for Bo to be on."),
-        (status(RunPhase.SERVING, Olga="left"), True, "Olga's machine may be starting the next run", ""),
+        (status(RunPhase.SERVING, Olga="left"), True, "Olga's machine has left, and may be starting the next run", ""),
         (status(RunPhase.SERVING, Olga="left"), False, "Waiting for Olga (stage 1)", "Waiting for Olga to be on."),
         (status(RunPhase.SERVING, Bo="left"), True, "Waiting for Bo (stage 2)", "Waiting for Bo to be on."),
     ],
@@ -44,21 +50,68 @@ def status(phase, **states):
 def test_nobody_is_missed_during_a_restart_and_no_version_answers(finished, now, is_brief, waiting, needed):
     finished.at("Ada")
     view = club_view(ClubFolder.find("club"), now, "", is_brief=is_brief)
-    assert (view["doing"], view["waiting"], view["needed"]) == ("Version 1 does not answer yet.", waiting, needed)
+    assert (view["doing"], view["waiting"], view["needed"]) == ("Version 1 does not answer now.", waiting, needed)
+    assert states(view) == ["silent"] and not view["is_working"]
 
 
-def test_the_host_sees_the_code_of_the_founders_until_the_run_has_begun(under_way, monkeypatch):  # noqa: F811
+def being_founded(homes, name, monkeypatch):
+    homes.at(name)
     club = ClubFolder.find("club")
-    charter = replace(club.state().charters[0], admission="trustees")
+    charter = replace(club.notice.charters[0], admission="trustees")
     club = replace(club, notice=replace(club.notice, charters=(charter,)))
     assert not club_view(club, None, "")["founding"]
+    monkeypatch.setattr("orchestrator.member_page.activity.standing_of", lambda *_: StoredState(club.notice))
+    return club
 
-    monkeypatch.setattr("orchestrator.member_page.club_view.standing_of", lambda *_: StoredState(club.notice))
-    view = club_view(club, status(RunPhase.STARTING, Ada="dead", Bo="dead"), "")
-    assert charter.code in view["founding"][-1] and not view["has_begun"] and not view["needed"]
-    assert view["doing"] == "Training begins once all founders have confirmed their list."
+
+def test_the_host_sees_the_code_of_the_founders_and_who_has_yet_to_come(under_way, monkeypatch):  # noqa: F811
+    club = being_founded(under_way, "Olga", monkeypatch)
+    view = club_view(club, status(RunPhase.STARTING, Bo="dead"), "")
+    assert club.notice.charters[0].code in view["founding"][-1] and not view["needed"] and not view["progress"]
+    assert (view["doing"], states(view)) == ("Training begins once Bo's machine has joined.", ["not begun"])
+    view = club_view(club, status(RunPhase.STARTING), "")
+    assert (view["doing"], view["waiting"]) == ("All founders have confirmed their list.", "The machines are starting")
     view = club_view(club, status(RunPhase.TRAINING), "")
-    assert (view["doing"], view["founding"], view["has_begun"]) == ("Version 1 is being trained.", [], True)
+    assert (view["doing"], view["founding"], states(view)) == ("Version 1 is being trained.", (), ["training"])
+
+
+def test_a_guest_is_not_asked_to_confirm_once_she_has(under_way, monkeypatch):  # noqa: F811
+    club = being_founded(under_way, "Ada", monkeypatch)
+    heard = DraftedRun(club.notice.number, club.notice.versions)
+    view = club_view(club, None, TO_CONFIRM, next_run=heard)
+    assert "once all founders have confirmed" in view["doing"] and "yet to confirm" in view["waiting"]
+    mark_confirmed(club.folder, club.notice.charters[0])
+    view = club_view(club, None, TO_CONFIRM, next_run=heard)
+    assert (view["doing"], view["waiting"]) == ("Training begins once Bo's machine has joined.", "Starting")
+    view = club_view(club, status(RunPhase.STARTING, Olga="dead"), "")
+    assert (view["doing"], view["waiting"]) == ("All founders have confirmed their list.", "Waiting for Olga (stage 1)")
+
+
+def test_a_version_is_trained_from_its_last_step_on(under_way):  # noqa: F811
+    under_way.at("Ada")
+    club = ClubFolder.find("club")
+    view = club_view(club, status(RunPhase.PAUSED, Bo="dead"), "")
+    assert (view["doing"], states(view)) == ("Version 1 is not finished yet.", ["not finished"])
+    views = [club_view(club, status(RunPhase.FINISHED), "")]
+    mark_finished(club.folder, club.notice)
+    views.append(club_view(club, None, "the model is trained, and Olga has yet to begin serving it"))
+    assert [(view["doing"], states(view)) for view in views] == [("Version 1 is trained.", ["trained"])] * 2
+
+
+@pytest.mark.parametrize("phase", [RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED])
+def test_a_run_that_has_ended_here_does_not_say_who_is_on(finished, phase):
+    finished.at("Ada")
+    view = club_view(ClubFolder.find("club"), status(phase), "")
+    assert [person["is_on"] for person in view["people"]] == [True, None, None] and states(view) == ["silent"]
+
+
+def test_a_guest_sees_the_version_for_which_the_host_gathers(finished):
+    finished.at("Ada")
+    club = ClubFolder.find("club")
+    heard = DraftedRun(club.notice.number + 1, (Version(2, parent=1),))
+    view = club_view(club, None, "Olga gathers the members of club. Bo may still come", next_run=heard)
+    assert (view["doing"], view["waiting"]) == ("Olga gathers the members to train version 2.", "Bo may still come")
+    assert states(view) == ["not begun", "silent"]
 
 
 def test_what_a_backup_had_is_marked_until_another_member_is_reached(finished, capsys, tmp_path):
