@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ RETRY_S = 3.0
 WAIT_S = 24 * 3600.0
 """The longest time for which a question of the page waits for the machines that are off."""
 NO_CONNECTION = "The connection to the model has ended. The club may be starting again."
+_ADVICE_TO_REPEAT = re.compile(r" Try again[^.]*\.$")
+"""The gateway's refusals end with it. The page does that by itself."""
 
 
 class Turn(BaseModel):
@@ -99,7 +102,7 @@ async def write_answer(model: ClubModel, question: Question, answer: Answer, *, 
             answer.note = f"The answer has not come to its end. {problem}" if may_pass and wait_s else problem
             return
         answer.state = "waiting"
-        answer.note = f"{problem} Your question is kept, and will be answered."
+        answer.note = f"{_ADVICE_TO_REPEAT.sub('', problem)} Your question is kept, and will be answered."
         await asyncio.sleep(RETRY_S)
 
 

@@ -65,7 +65,7 @@ export const drafts = {
 export const storedKey = () => localStorage.getItem('key');
 export const keepKey = key => localStorage.setItem('key', key);
 
-export const NO_CONNECTION = 'No connection. Tessera has ended on this member\'s machine, or is starting again.';
+export const NO_CONNECTION = 'No connection. Tessera may have ended on this member\'s machine, or be starting again.';
 const SILENCE_MS = 6000;
 const POLL_MS = 120000;
 let pageId = null; // Another club may get this port between two runs, and then refuses this tab.

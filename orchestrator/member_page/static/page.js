@@ -128,7 +128,7 @@ function feedback({feedback, is_at_machine}) {
     action('Remove', () => call(`/api/feedback/${one.name}`, {method: 'DELETE'})),
   ));
   if (!is_at_machine) return [...items, make('p', 'hint', 'The member can contribute these at her own machine.')];
-  const readers = 'Every member will be able to read these, with the earlier turns of their conversations. Until then, deleting a conversation removes its own.';
+  const readers = 'Every member will be able to read these, with the earlier turns of their conversations. Deleting a conversation also removes those that were made in it.';
   const send = action('Contribute them', () => call('/api/contribute', {method: 'POST'}), 'main');
   return [...items, make('p', 'hint', readers), send];
 }
@@ -219,7 +219,7 @@ function showUnreached(error) {
     showRefusal(error.message);
   }
   const hasAsked = !error.status && known.commands?.jobs.version?.state === 'done';
-  const waiting = hasAsked ? 'What you have asked for takes a new start' : '';
+  const waiting = hasAsked ? 'You have asked for a change of version, for which the club starts again' : '';
   draw({club: known.club, doing: isRefused ? 'This browser needs a key.' : error.message, waiting});
   noteAccess(error.status);
 }

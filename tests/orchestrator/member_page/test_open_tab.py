@@ -46,6 +46,7 @@ def correct(tab, text):
 
 
 def test_a_correction_is_gone_with_its_removal_and_with_its_conversation(browser, page):
+    page.switch_on()
     page.stages.text = "A rake."
     with browser.tab(page.url, WIDE) as tab:
         tab.click(selector="#show-club")
@@ -140,7 +141,7 @@ def test_a_second_version_is_shown_while_members_gather_and_then_answers_a_waiti
         tab.shows("#versions .tag", "not begun", "does not answer now")
         assert "Start the training" not in visible(tab)
         tab.send("Cook 8?")
-        tab.contains(".note", "Your question is kept")
+        tab.contains(".note", "starting on this machine. Your question is kept")
         tab.click("Give up this version", "summary")
         tab.screenshot("gathering")
         tab.click("Do not train it")
