@@ -67,7 +67,7 @@ export const keepKey = key => localStorage.setItem('key', key);
 
 export const NO_CONNECTION = 'No connection. Tessera may have ended on this member\'s machine, or be starting again.';
 const SILENCE_MS = 6000;
-const POLL_MS = 120000;
+const POLL_MS = 30000;
 let pageId = null; // Another club may get this port between two runs, and then refuses this tab.
 
 async function request(path, key, {method, body, file, signal}) {

@@ -2,6 +2,7 @@
 import {byId, poll} from '/dom.js';
 
 let listed = [];  // stays while the gateway is away, so that the member's choice does, too
+let listing = null;  // browsers allow six connections to a host, so a silent gateway gets only one
 
 export function labelOf(model) {
   const choice = model.match(/:(base|v(\d+))$/);
@@ -16,7 +17,8 @@ export function chosenModels() {
 
 // Offers the versions that the stages hold, and keeps the member's choice.
 export async function offerModels(answering) {
-  listed = (await poll('/v1/models').catch(() => null))?.data ?? listed;
+  listing ??= poll('/v1/models').then(reply => { listed = reply.data; }, () => {}).finally(() => { listing = null; });
+  await listing;
   const others = listed.slice(1).map(one => one.id).filter(id => !id.endsWith(`:v${answering}`));
   const models = [['', answering ? `Version ${answering}` : 'The model'], ...others.map(id => [id, labelOf(id)])];
   const signature = JSON.stringify(models);

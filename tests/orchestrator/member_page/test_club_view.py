@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shutil
+import threading
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -14,8 +16,10 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.start import TO_CONFIRM
 from orchestrator.hosting.folder.stored_state import StoredState, mark_confirmed, mark_finished
 from orchestrator.hosting.formats.versions import DraftedRun, Version
+from orchestrator.hosting.network.lobby import LobbyPort
 from orchestrator.member_page.club_view import FROM_BACKUP, club_view
 from tests.orchestrator.hosting.conftest import under_way  # noqa: F401
+from tests.orchestrator.hosting.homes import Machines
 from tests.orchestrator.telemetry import runs
 
 pytestmark = pytest.mark.connected
@@ -112,6 +116,22 @@ def test_a_guest_sees_the_version_for_which_the_host_gathers(finished):
     view = club_view(club, None, "Olga gathers the members of club. Bo may still come", next_run=heard)
     assert (view["doing"], view["waiting"]) == ("Olga gathers the members to train version 2.", "Bo may still come")
     assert states(view) == ["not begun", "silent"]
+
+
+@pytest.mark.slow
+def test_host_and_guests_tell_their_pages_what_is_gathered_for_and_the_host_can_give_that_up(finished):
+    Machines(finished).settle(2)
+    finished.at("Olga")
+    serving = finished.start_host()
+    interrupted = patch.object(LobbyPort, "events", side_effect=KeyboardInterrupt)
+    with interrupted, pytest.raises(KeyboardInterrupt), finished.host("train.steps=4", continues=True).site():
+        pass
+    assert finished.start_host(abandons=True) == serving
+
+    heard = {}
+    finished.system.gathering_for = lambda run: run and heard.update({threading.get_ident(): run})
+    _, (notice, _) = finished.gather("train.steps=4", continues=True)
+    assert [(run.number, run.versions[-1].number) for run in heard.values()] == [(notice.number, 2)] * 3
 
 
 def test_what_a_backup_had_is_marked_until_another_member_is_reached(finished, capsys, tmp_path):
