@@ -77,8 +77,8 @@ class CheckpointConfig:
     """The folders of checkpoints that are never deleted. A club pins the last one of each version."""
     admission: Literal["host", "trustees"] = "host"
     """Who decides in a club that a machine gets trained weights. `trustees`: at least as many of them as open a
-    checkpoint, so the host cannot collect stages under false names. `host`: her ticket is enough, as it must be among
-    strangers."""
+    checkpoint, so the host cannot collect stages under false names. `host`: her ticket is enough, as in any other run.
+    The club's charter sets it, and `tessera trustee rule` changes that."""
     admitted: list[str] = field(default_factory=list)
     """The machines that the club's charter admits: a code, a first layer, and one past the last. The host sets it."""
     club: str = ""

@@ -30,7 +30,6 @@ optimizer:
   lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
 checkpoint:
   interval: 20
-  admission: trustees  # the host alone cannot give anybody trained weights; among strangers, write `host`
 serve:
   chat_tokens: 4096  # for clients that set no limit; a model that reasons needs more than the default
   draft_model: auto  # a small model of the same family makes a large one's chat faster

@@ -37,7 +37,6 @@ optimizer:
 checkpoint:
   # They are sealed, and kept on the labs' disks. Each lab chooses its disk with limits.state_dir.
   interval: 200
-  admission: trustees  # the host alone cannot give anybody trained weights
 serve:
   after_training: false  # the jobs end after the last step
   # while_training: true  # telemetry.eval_tasks need it

@@ -31,4 +31,3 @@ optimizer:
   beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
   interval: 128
-  admission: trustees  # the host alone cannot give anybody trained weights; among strangers, write `host`

@@ -80,7 +80,7 @@ def _add_club_rules(actions: Subcommands, approve: argparse.ArgumentParser) -> N
     remove.add_argument("name", metavar="NAME", help="her name in the club")
     text = "Ask the trustees of your club to change who admits newcomers."
     rule = add_command(actions, "rule", _rule, text, "tessera trustee rule trustees")
-    rule.add_argument("rule", choices=("trustees", "host"), help="as checkpoint.admission")
+    rule.add_argument("rule", choices=("trustees", "host"), help="a new club begins with `trustees`")
     text = "Ask the trustees of your club to delete the weights of a version, to make room."
     forget = add_command(actions, "forget", _forget, text, "tessera trustee forget 3")
     forget.add_argument("number", type=int, metavar="VERSION", help="as `tessera versions` lists it")

@@ -279,7 +279,7 @@ class HostCommand:
         for line in start_lines(config, notice, self._training.name, is_restarted=is_restarted, charters=charters):
             self._say(line)
         has_gathered = self._drafter.gathering is not None
-        if has_gathered and notice.is_first and config.checkpoint.admission == "trustees":
+        if has_gathered and notice.is_first:
             self._say(f"Your friends now confirm the list of founders. Its code is {notice.charters[0].code}.")
         if not (has_gathered or is_restarted or notice.labs):
             self._say("If a friend's machine is lost for good, invite somebody on your page to take its place.")

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from actors.participant.storage.state_dir import DECLARED_BOX, joined_folders
 from actors.transport.connections.proxy import use_proxy
+from checkpoint.sealing.charter import Admission
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.inherited import as_written, differences, with_codec_name, without_outdated
 from orchestrator.config.loading import given_keys, load, plain_values
@@ -23,6 +26,9 @@ from orchestrator.hosting.succession import NEXT_OWNER, inherited_club, inherite
 from orchestrator.migrations.stored_settings import omitted
 from orchestrator.run.participants.run_settings import SOURCE, is_decided
 
+ADMISSION = "checkpoint.admission"
+FIRST_RULE: Admission = "trustees"
+"""Who admits newcomers to a new club. A host who could choose that could collect all stages under false names."""
 _ANOTHER = f"To found another club, add run_id={DEFAULT_ID} or any other name."
 
 
@@ -177,6 +183,10 @@ def host_config(
         )
 
     config = loaded_for_host(loaded, name, given | recipe.keys() | fixed.keys())
+    if plain_values(merged(sources), [ADMISSION]).get(ADMISSION) not in (None, config.checkpoint.admission):
+        (warn or sys.stderr.write)(
+            f"tessera: warning: Remove {ADMISSION}, which is ignored: `tessera trustee rule` changes who admits.\n"
+        )
     use_proxy(config.mesh.proxy)
     return config, given | recipe.keys()
 
@@ -202,7 +212,24 @@ def loaded_for_host(
     training = Training.find(config.run_id, name)
     club = ClubFolder.at(training.folder) if training else None
     if training is None or club is None or not club.notice.founders:
-        return config
+        return _with_rule(config, FIRST_RULE)
+    rule = first_settings(training).get(ADMISSION, FIRST_RULE)  # the charter has the present one
+    config = _with_rule(config, rule)
+    return _as_begun(lambda defaults: _with_rule(load(defaults), rule), config, training, club, named)
+
+
+def _with_rule(config: RunConfig, admission: Admission) -> RunConfig:
+    return replace(config, checkpoint=replace(config.checkpoint, admission=admission))
+
+
+def _as_begun(
+    load: Callable[[Mapping[str, Any]], RunConfig],
+    config: RunConfig,
+    training: Training,
+    club: ClubFolder,
+    named: Collection[str],
+) -> RunConfig:
+    """Return the config with the club's revision of the model, and with what was a default when the club began."""
     defaults = dict(DEFAULTS)
     settings = club.notice.settings
     if settings.get("model.pretrained") == config.model.pretrained and settings.get("model.revision"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 from dataclasses import replace
@@ -298,8 +299,28 @@ def test_a_host_with_a_backup_from_before_the_founding_founds_no_second_club_wit
         player.until(lambda: olga.state == ada.state, "Olga has caught up")
 
 
-def test_a_newcomer_whom_the_host_alone_admits_to_a_serving_run_gets_a_seat():
+@contextlib.contextmanager
+def club_whose_host_admits():
+    """Earlier releases have founded such clubs. It keeps its rule under today's."""
+    with contextlib.ExitStack() as stack:
+        with patch("orchestrator.hosting.host_config.FIRST_RULE", "host"):
+            player = stack.enter_context(club())
+        yield player
+
+
+def test_no_config_lets_the_host_of_a_new_club_admit_alone(capsys):
     with club(settings=("checkpoint.admission=host",)) as player:
+        assert "Remove checkpoint.admission" in capsys.readouterr().err
+        assert player.host.state.charter.admission == "trustees"
+        cy = player.invite()
+        player.wait(120)
+        assert "Cy" not in player.world.held
+        approve(player, machine_code(cy.peer), player.members[1])
+        player.until(lambda: "Cy" in player.world.held, "Cy has a stage")
+
+
+def test_a_newcomer_whom_the_host_alone_admits_to_a_serving_run_gets_a_seat():
+    with club_whose_host_admits() as player:
         cy = player.invite()
         player.until(lambda: player.host.state.charter.seat(cy.peer), "Cy has a seat")
 
@@ -314,7 +335,7 @@ def runs_under(rule, *machines):
 
 
 def test_layers_that_a_run_has_given_out_while_the_host_was_off_count_when_the_trustees_admit_again():
-    with club(settings=("checkpoint.admission=host",)) as player:
+    with club_whose_host_admits() as player:
         olga, ada, bo = player.members
         cy = player.invite()
         player.until(lambda: cy.runtime, "Cy is in the run")

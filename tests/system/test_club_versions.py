@@ -103,7 +103,7 @@ def use_the_page(club, first, newcomer):
         olga.call_page("/api/files", {"code": offered["code"], "action": "accept"})
         club.wait(lambda: ada.has_said("Olga has accepted corrections.jsonl"), "the verdict")
 
-        di.command = [*re.search("^tessera (join .*)", result_of(club, olga, "invite"), re.M)[1].split(), *newcomer]
+        di.command = ["join", re.search(r"tessera1-[\w-]+", result_of(club, olga, "invite"))[0], *newcomer]
         di.switch_on()
         club.wait(lambda: ada.has_said("Di asks for stage"), "the newcomer's request")
         expect(tab.locator("#questions")).to_contain_text("Di asks for stage")

@@ -25,6 +25,7 @@ import yaml
 import tessera
 from actors.limits.upload_meter import UploadMeter
 from actors.shards.priority import SHARD_NICENESS
+from benchmarks.testbed.netlab.club import CONSENT
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.run.local.local_cluster import use_token
@@ -275,6 +276,10 @@ def test_two_people_with_a_bucket_are_hosted_by_a_job_and_then_from_python(seawe
     # If the endpoint did not arrive, this keeps the guest from asking Amazon.
     guest["FSSPEC_S3"] = json.dumps({"config_kwargs": {"proxies": {"https": f"http://127.0.0.1:{closed}"}}})
     with started([*command, "join", ticket, "--up", "2mbit", "--gb-per-day", "1"], tmp_path, **guest) as ada:
+        (log,) = tmp_path.glob(f"{Path(sys.executable).name}.log")
+        wait_for(lambda: bool(CONSENT.search(log.read_text())), "the list of founders", every=1)
+        approve = [*command, "trustee", "approve", "--request", CONSENT.search(log.read_text())[1]]
+        subprocess.run(approve, env=os.environ | guest, check=True)
 
         def trains():
             assert running() and ada.status() != psutil.STATUS_ZOMBIE, next(tmp_path.glob("*.log")).read_text()

@@ -7,6 +7,7 @@ import os
 
 import pytest
 
+from benchmarks.testbed.netlab.club import CONSENT
 from tests.system.conftest import PACED, committed
 from tests.system.runs import EXACT
 from tests.system.slurm_cluster import ADDRESSES
@@ -77,6 +78,9 @@ def test_the_jobs_of_a_clubs_host_and_of_its_member_are_requeued_without_losing_
     (slurm.home / "ticket.txt").write_text(in_job(slurm, host, "ticket", "--name=Ada"))
     own_home = f"--export=ALL,XDG_STATE_HOME={slurm.home / 'ada'}"
     member = slurm.submit("--nodelist=node2", own_home, SCRIPT, "join", "--ticket-file=ticket.txt")
+    wait_while_alive(slurm, member, lambda: CONSENT.search(log(slurm, member)), "the list of founders")
+    code = CONSENT.search(log(slurm, member))[1]
+    slurm.run("env", f"XDG_STATE_HOME={slurm.home / 'ada'}", "tessera", "trustee", "approve", "--request", code)
 
     def wait_for_steps(job):
         known = committed(slurm.home / "olga", "club")

@@ -25,7 +25,6 @@ from orchestrator.joining.ticket_file import TICKET_FILE, read_tickets
 from orchestrator.run.participants.tickets import Ticket, is_ticket
 
 DEFAULTS = {
-    "checkpoint.admission": "trustees",  # no lab alone admits a newcomer
     "serve.after_training": "false",  # the jobs would keep their cards
 }
 _LIMIT = "layout.max_model_share"

@@ -147,7 +147,7 @@ def start_lines(
         if config.checkpoint.admission == "trustees":
             yield f"A newcomer gets trained weights only if {config.checkpoint.trustees_needed} of them agree."
         else:
-            yield f"{notice.host} alone admits newcomers, so she could collect all stages under false names."
+            yield f"In this club, {notice.host} decides who gets trained weights. `tessera trustee rule` changes that."
         if FURTHER_MACHINE.sub("", name) not in trustees and name not in trustees:
             yield f"{name} is no trustee, and is not asked before an export. `tessera trustee join` asks to become one."
     come_since = last_members(config.site.folder / name, notice.run_id).values()

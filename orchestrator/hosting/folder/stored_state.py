@@ -165,7 +165,8 @@ def is_unconfirmed(folder: Path, notice: Notice) -> bool:
     if len(notice.charters) != 1 or len(notice.versions) != 1 or notice.phase is not Phase.TRAINING:
         return False
     (charter,) = notice.charters
-    needs_consent = charter.admission == "trustees" or notice.is_founded_in_advance
+    is_new = not has_begun(folder / folder.name, 0)  # earlier releases have not asked if the host admitted
+    needs_consent = is_new or charter.admission == "trustees" or notice.is_founded_in_advance
     if not needs_consent or all(one.name != folder.name for one in notice.founders[1:]):
         return False
     return not is_confirmed(folder, charter)

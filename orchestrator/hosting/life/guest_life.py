@@ -223,7 +223,8 @@ class GuestLife:
             self._standing = StoredState(newest.notice)
             self._draft = None
             keep = life.Keep(newest.notice, newest.signed)
-            if is_of_labs or newest.notice.settings.get("checkpoint.admission") == "trustees":
+            is_by_trustees = newest.notice.settings.get("checkpoint.admission") == "trustees"
+            if is_of_labs or is_by_trustees or newest.notice.is_first:
                 self.state = State.INSPECTING  # the folder says whether the person has to confirm it first
                 return [keep, life.Inspect()]
             return [keep, *self._run(now, newest.notice, newest)]

@@ -1,7 +1,7 @@
 """What a member can ask of her club, and what waits for her consent as one of its trustees.
 
 Trustees who are not members see no requests. If they are half or more, the host decides on removals and on forgetting
-versions, and admitting newcomers needs `checkpoint.admission=host`.
+versions, and she admits newcomers.
 """
 
 from __future__ import annotations
@@ -256,9 +256,7 @@ class Governance:
         """Return the question about a machine whose request has not come here."""
         name = checked_person(name)
         if self.own_key is None or self.charter.admission != "trustees":
-            raise ConfigError(
-                "Only a trustee admits a newcomer, and only in a club with checkpoint.admission=trustees."
-            )
+            raise ConfigError("Only a trustee admits a newcomer, and only in a club whose rule is `trustees`.")
         if [len(one) for one in code.split("-")] != [4] * 4:
             raise ConfigError("--request needs the code of the newcomer's machine, which `tessera join` shows her.")
         intention = self._admission(name, person_group(FURTHER_MACHINE.sub("", name)), code, stage)

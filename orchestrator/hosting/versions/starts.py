@@ -121,6 +121,8 @@ class Gathering:
             return Shortfall(1.0, "Its checkpoints need a second person to keep them.")
         settings = hosted_trustees(config.checkpoint, list(dict.fromkeys(keys.values())))
         settings = replace(settings, training=config.run_id, first_timeline=self.number - 1)
+        if 2 * len(set(settings.trustees) & set(keys.values())) <= len(settings.trustees) and not config.mesh.labs:
+            settings = replace(settings, admission="host")  # trustees outside the club would never see a newcomer
         config = replace(config, checkpoint=settings)
         return self._start(config, present, stages, (self._first_charter(config, present, layers),))
 

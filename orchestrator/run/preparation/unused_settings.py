@@ -218,10 +218,6 @@ def _checkpoint(config: RunConfig) -> Notes:
         return
     if not (store.is_sealed or store.resume):
         yield from _unused(config, "there are no checkpoint.trustees", "checkpoint.trustee_timeout_s")
-    # Without either, this is a club's config that is tried out on one machine.
-    if store.admission == "trustees" and (store.is_sealed or not config.site.starts_all):
-        reason = "only a club's trustees admit newcomers. Here, a ticket is enough"
-        yield SettingNotApplied.of("checkpoint.admission", store.admission, reason, "host")
 
 
 def _local(config: RunConfig) -> Notes:

@@ -60,7 +60,6 @@ def test_an_approval_shows_what_is_trained_and_no_job_trains_on_anything_else(la
         "optimizer.schedule=wsd": "optimizer.schedule from cosine to wsd",
         "model.rope_theta=500.0": "model.rope_theta from 10000.0 to 500.0",
         "train.seed=7": "train.seed from 0 to 7",
-        "checkpoint.admission=host": "checkpoint.admission from trustees to host",
     }
     for change, named in changes.items():
         printed = labs.run("A", "host", "--found", *change.split())
@@ -82,9 +81,17 @@ def test_a_moved_relay_needs_no_new_approval(labs):
     assert job_hears(labs, "B") and labs.notice("B").relays == ("127.0.0.1:2",)
 
 
-def test_a_notice_that_denies_being_of_labs_needs_an_approval_too(labs):
+def test_a_host_whose_program_takes_the_admission_needs_a_new_approval(labs, monkeypatch):
     labs.found(THREE)
-    labs.run("A", "host", "--found", "checkpoint.admission=host", "optimizer.lr=0.5")
+    monkeypatch.setattr("orchestrator.hosting.host_config.first_settings", lambda _: {"checkpoint.admission": "host"})
+    assert "approve again" in labs.run("A", "host", "--found") and not job_hears(labs, "B")
+    assert "checkpoint.admission from trustees to host" in labs.run("B", "join", "--approve", FOUNDING, code=1)
+
+
+def test_a_notice_that_denies_being_of_labs_needs_an_approval_too(labs, monkeypatch):
+    labs.found(THREE)
+    monkeypatch.setattr("orchestrator.hosting.host_config.first_settings", lambda _: {"checkpoint.admission": "host"})
+    labs.run("A", "host", "--found", "optimizer.lr=0.5")
     assert not job_hears(labs, "B", replace(labs.notice("A"), labs=None))
 
 

@@ -21,7 +21,9 @@ from orchestrator.config.validation import validated
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import Training, person_group
 from orchestrator.hosting.folder.settings import DEFAULTS
+from orchestrator.hosting.folder.stored_state import is_unconfirmed
 from orchestrator.hosting.formats.notice import Application
+from orchestrator.hosting.formats.versions import VersionState
 from orchestrator.hosting.versions.starts import Gathering
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.tickets import Ticket
@@ -150,3 +152,19 @@ def test_a_person_with_two_machines_is_one_trustee(finished):
     notice = Gathering(Training.find("club"), 1, config).start_training(present, 0)
     assert len(notice.founders) == 4
     assert sorted(notice.settings["checkpoint.trustees"]) == sorted(keys[name] for name in ("Olga", "Ada", "Bo"))
+
+
+@pytest.mark.parametrize(("named", "rule"), [("", "trustees"), ("Ada Bo notary", "trustees"), ("Ada notary", "host")])
+def test_the_host_admits_only_if_the_trustees_are_outsiders_and_founders_confirm_anyway(finished, named, rule):
+    keys = {name: str(KeyFolder.load_or_create(name).key.public) for name in (OWNER, "Ada", "Bo", "notary")}
+    config = validated({**DEFAULTS, "model.num_layers": 12, "model.vocab_size": 256, "checkpoint.url": "memory://club"})
+    store = replace(config.checkpoint, keepers=2, admission="trustees", trustees=[keys[one] for one in named.split()])
+    present = {
+        name.encode().hex().ljust(64, "0"): Application("", keys[key], Offer(name, name, "cpu", 16 << 30, 1e9, 20))
+        for name, key in {"Olga": OWNER, "Ada": "Ada", "Bo": "Bo"}.items()
+    }
+    notice = Gathering(Training.find("club"), 1, replace(config, checkpoint=store)).start_training(present, 0)
+    assert notice.charters[0].admission == rule
+    notice = replace(notice, versions=ClubFolder.find("club").notice.versions[:1])
+    notice = replace(notice, versions=(replace(notice.versions[0], state=VersionState.TRAINING),))
+    assert is_unconfirmed(finished.folders["Olga"] / "new" / "Ada", notice)
