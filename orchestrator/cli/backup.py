@@ -103,11 +103,11 @@ def _api_key_lines(keys: RestoredKeys) -> Iterator[str]:
     if keys.is_replaced:
         kept = f" What was left of it is in {keys.damaged_copy}." if keys.damaged_copy else ""
         yield f"The file of API keys was damaged, and the backup's has taken its place.{kept}"
-    if keys.working:
-        example = shlex.join(["tessera", "keys", "revoke", visible(keys.working[0])])
+    if keys.unconfirmed:
+        example = shlex.join(["tessera", "keys", "confirm", visible(keys.unconfirmed[0])])
         yield (
-            f"Warning: these API keys work again, also if you have revoked them since the backup: "
-            f"{_listed(keys.working)}. To revoke one, run for example `{example}`."
+            f"These API keys are off, since you may have revoked them after the backup: {_listed(keys.unconfirmed)}. "
+            f"To turn one on, run for example `{example}`."
         )
     if keys.revoked:
         yield f"These API keys are revoked in the backup, and now also here: {_listed(keys.revoked)}."

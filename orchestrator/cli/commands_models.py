@@ -282,7 +282,7 @@ def _add_keys(commands: Subcommands) -> None:
         "tessera keys list",
         "tessera keys revoke alice",
     )
-    keys.add_argument("action", choices=("new", "list", "revoke"), help="what to do")
+    keys.add_argument("action", choices=("new", "list", "revoke", "confirm"), help="`confirm` turns a restored key on")
     keys.add_argument("name", nargs="?", default="", metavar="NAME", help="under which the key's tokens are counted")
     keys.add_argument("--file", default="", metavar="FILE", help="as serve.keys_file (default: one for all your runs)")
     keys.add_argument("--json", action="store_true", help="list them as JSON")

@@ -33,6 +33,9 @@ def keys_command(options: argparse.Namespace, console: Console) -> int:
     elif options.action == "new":
         sys.stdout.write(f"{file.create(options.name)}\n")
         sys.stderr.write("Copy this key now: only its hash is kept.\n")
+    elif options.action == "confirm":
+        file.confirm(options.name)
+        sys.stderr.write(f"The key {visible(options.name)} works.\n")
     else:
         sys.stderr.write(f"The key {visible(file.revoke(options.name))} is revoked.\n")
     if options.run:
@@ -49,14 +52,18 @@ def keys_command(options: argparse.Namespace, console: Console) -> int:
 def _list(file: KeyFile, console: Console, *, as_json: bool) -> None:
     keys = file.read()
     if as_json:
-        listed = [{"name": key.name, "created": key.created, "revoked": key.revoked or None} for key in keys]
+        listed = [
+            {"name": key.name, "created": key.created, "revoked": key.revoked or None, "works": key.works}
+            for key in keys
+        ]
         sys.stdout.write(json.dumps(listed, indent=1) + "\n")
     elif not keys:
         console.print("There are no API keys. `tessera keys new laptop` makes one.", highlight=False)
     else:
         table = Table("name", "created", "revoked", box=None, pad_edge=False)
         for key in keys:
-            table.add_row(*(Text(visible(cell)) for cell in (key.name, key.created, key.revoked)))
+            revoked = key.revoked or ("" if key.works else "off until you confirm it")
+            table.add_row(*(Text(visible(cell)) for cell in (key.name, key.created, revoked)))
         console.print(table)
 
 

@@ -41,6 +41,13 @@ class ApiKey:
     hash: str
     created: str
     revoked: str = ""
+    restored: str = ""
+    """When it has come from a backup. It may have been revoked since, so it is off until its owner confirms it."""
+
+    @property
+    def works(self) -> bool:
+        """Whether requests with it are answered."""
+        return not (self.revoked or self.restored)
 
 
 def key_hash(key: str) -> str:
@@ -87,7 +94,7 @@ class KeyFile:
             self._version = version
             self._valid = {}
             try:
-                self._valid = {key.hash: key.name for key in self.read() if not key.revoked}
+                self._valid = {key.hash: key.name for key in self.read() if key.works}
             except KeyFileError as error:
                 log.warning("No API key is accepted. %s", error)
         return self._valid
@@ -120,6 +127,23 @@ class KeyFile:
             what = "such key" if given.startswith(PREFIX) else f"key named {given!r}"
             raise KeyFileError(f"{self.path} has no {what} that works. `tessera keys list` shows them.")
 
+    def suspend_all(self) -> list[str]:
+        """Turn all keys off until `confirm`, as after a restore. Return their names."""
+        with self._changing() as keys:
+            keys[:] = [key if key.revoked else replace(key, restored=_now()) for key in keys]
+            return [key.name for key in keys if not key.revoked]
+
+    def confirm(self, name: str) -> None:
+        """Let a restored key work again."""
+        given = unicodedata.normalize("NFC", name).strip()
+        with self._changing() as keys:
+            for place, key in enumerate(keys):
+                if key.name == given and not key.revoked:
+                    keys[place] = replace(key, restored="")
+                    return
+            what = "such key" if given.startswith(PREFIX) else f"key named {given!r}"
+            raise KeyFileError(f"{self.path} has no {what} to confirm. `tessera keys list` shows them.")
+
     def take_revocations(self, revocations: Mapping[str, str]) -> list[str]:
         """Revoke the keys that another copy has revoked, given hash -> time. Return the names of those that worked."""
         if not any(key.hash in revocations and not key.revoked for key in self.read()):
@@ -147,11 +171,16 @@ class KeyFile:
                 keys = self.read()
                 yield keys
                 with atomic_write(self.path, 0o600) as file:
-                    file.write(json.dumps({"format": FORMAT, "keys": [*map(asdict, keys)]}, indent=1).encode() + b"\n")
+                    file.write(json.dumps({"format": FORMAT, "keys": [*map(_stored, keys)]}, indent=1).encode() + b"\n")
             finally:
                 lock.release(delete=True)
         except OSError as error:
             raise KeyFileError(f"{self.path} cannot be written: {error.strerror or error}.") from None
+
+
+def _stored(key: ApiKey) -> dict[str, str]:
+    """Return a key's entry. A release that does not know `restored` refuses a file with it, and so accepts no key."""
+    return {name: value for name, value in asdict(key).items() if value or name != "restored"}
 
 
 def _now() -> str:

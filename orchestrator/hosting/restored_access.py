@@ -1,7 +1,7 @@
 """What a restore does with API keys and with the budgets of grants.
 
 Neither side's revocations and spent scores are undone. What has happened since the backup and is lost with the disk
-cannot be known, so the result names all that works again.
+cannot be known, so restored keys stay off until the user confirms them.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ _REVOCATION = re.compile(rb'"hash":\s*"([0-9a-f]{64})"[^{}]*?"revoked":\s*"([0-9
 class RestoredKeys:
     """What has become of the API keys of a backup, by their names."""
 
-    working: list[str] = field(default_factory=list)
-    """They work again, also if they were revoked after the backup."""
+    unconfirmed: list[str] = field(default_factory=list)
+    """They are back, but off."""
     revoked: list[str] = field(default_factory=list)
     """They have worked here, but the backup has them as revoked."""
     left_out: list[str] = field(default_factory=list)
@@ -67,9 +67,9 @@ def _replace_keys(saved: Path, own: KeyFile) -> RestoredKeys:
             file.write(remains)
     legible = {digest.decode(): when.decode() for digest, when in _REVOCATION.findall(remains)}
     KeyFile(str(saved)).take_revocations(legible)
+    restored.unconfirmed = KeyFile(str(saved)).suspend_all()  # first, since a gateway may be reading the own file
     with atomic_write(own.path) as file:
         file.write(saved.read_bytes())
-    restored.working = [key.name for key in own.read() if not key.revoked]
     return restored
 
 

@@ -96,7 +96,7 @@ def stored_key(folder: Path, keys: KeyFile, name: str) -> str:
     with contextlib.suppress(FileNotFoundError):
         if key_hash(key := key_path(folder, name).read_text()) in keys.valid():
             return key
-    taken = set(keys.valid().values())
+    taken = {key.name for key in keys.read() if not key.revoked}
     names = [name, *(f"{name}-{number}" for number in range(2, len(taken) + 2))]
     key = keys.create(next(candidate for candidate in names if candidate not in taken))
     with atomic_write(key_path(folder, name), 0o600) as file:

@@ -1,4 +1,4 @@
-"""A restore undoes no revocation that it can know of, and names all that works again."""
+"""A restore undoes no revocation that it can know of, and leaves API keys off until they are confirmed."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from actors.participant.storage.state_dir import state_folder
 from orchestrator.cli.main import main
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.hosting.folder.host_record import Training
+from orchestrator.member_page.access import stored_key
+from tests.releases.conftest import FOLDER
 
 NOTHING_NEW = "has all that is in the backup"
 
@@ -44,19 +46,38 @@ def working():
     return sorted(KeyFile().valid().values())
 
 
-def test_after_a_lost_disk_the_keys_that_work_again_are_named(run, keys):
+def test_after_a_lost_disk_a_key_works_only_once_it_is_confirmed(run, keys):
     shutil.rmtree(state_folder())
     said = run("restore b")
-    assert working() == ["laptop", "phone"]
-    assert "work again" in said and "laptop, phone" in said and "`tessera keys revoke laptop`" in said
+    assert working() == []
+    assert "laptop, phone" in said and "`tessera keys confirm laptop`" in said
     assert NOTHING_NEW not in said and "old" not in said
+    run("keys confirm phone")
+    run("restore b")
+    assert working() == ["phone"] and run("keys list").count("confirm") == 1
+    run("keys revoke laptop")
+    assert [main(["keys", "confirm", name]) for name in ("laptop", "old", "unknown")] == [2, 2, 2]
+    assert working() == ["phone"]
+
+
+def test_a_page_does_not_wait_for_the_confirmation_of_its_links_key(run, tmp_path):
+    lost = stored_key(tmp_path, KeyFile(), "home")
+    run("backup b")
+    shutil.rmtree(state_folder())
+    run("restore b")
+    assert stored_key(tmp_path, KeyFile(), "home") != lost and working() == ["home-2"]
+
+
+def test_a_stored_key_that_awaits_its_confirmation_stays_off():
+    file = KeyFile(str(FOLDER / "restored_api_keys.json"))
+    assert [key.name for key in file.read()] == ["laptop", "phone"] and list(file.valid().values()) == ["phone"]
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 300, b"\xff{"])
 def test_a_damaged_file_of_keys_is_replaced(run, keys, content):
     keys.path.write_bytes(content)
     said = run("restore b")
-    assert working() == ["laptop", "phone"] and "was damaged" in said and "laptop, phone" in said
+    assert working() == [] and "was damaged" in said and "laptop, phone" in said
 
 
 def test_what_a_damaged_file_still_shows_as_revoked_stays_so(run, keys):
@@ -64,6 +85,7 @@ def test_what_a_damaged_file_still_shows_as_revoked_stays_so(run, keys):
     keys.path.write_bytes(remains)
     said = run("restore b")
     (copy,) = state_folder().glob("*.damaged-*")
+    assert main(["keys", "confirm", "laptop"]) == 2 and main(["keys", "confirm", "phone"]) == 0
     assert working() == ["phone"] and copy.read_bytes() == remains and str(copy) in said
 
 
@@ -75,6 +97,8 @@ def test_a_newer_backup_revokes_the_keys_of_an_old_state_directory(run, keys):
     run("backup newer")
     shutil.rmtree(state_folder())
     run("restore b")
+    run("keys confirm laptop")
+    run("keys confirm phone")
     assert "now also here: laptop." in run("restore newer") and working() == ["phone"]
 
 

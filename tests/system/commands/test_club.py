@@ -68,7 +68,7 @@ def test_a_stored_club_comes_back_answers_as_before_and_raises_its_level(ended, 
 
 
 @pytest.mark.commands(
-    *("versions", "backup", "restore", "keys new", "keys list", "keys revoke", "trustee grant"),
+    *("versions", "backup", "restore", "keys new", "keys list", "keys revoke", "keys confirm", "trustee grant"),
     *("trustee rule", "trustee withdraw", "trustee remove", "trustee forget", "trustee join"),
 )
 def test_a_member_works_on_her_clubs_files_while_it_is_off(ended, tmp_path):
@@ -79,6 +79,7 @@ def test_a_member_works_on_her_clubs_files_while_it_is_off(ended, tmp_path):
         ada.run("keys", "new", "laptop")
         assert "laptop" in ada.run("keys", "list")
         ada.run("keys", "revoke", "laptop")
+        ada.run("keys", "new", "phone")
         ada.run("trustee", "grant", "club", "--tokens", "100")
         assert ada.said("scores.grant")
         for request in (["remove", "Bo"], ["forget", "1"], ["rule", "trustees"]):
@@ -87,6 +88,7 @@ def test_a_member_works_on_her_clubs_files_while_it_is_off(ended, tmp_path):
         ada.run("backup", "new.backup")
         shutil.rmtree(ada.folder / ".local")
         ada.run("restore", "new.backup")
+        ada.run("keys", "confirm", "phone")
         assert len(json.loads(ada.run("versions", "--json"))) == 2
         shutil.rmtree(ada.folder / ".local" / "state" / "tessera" / "trustees")
         assert proposed_code(ada.run("trustee", "join"))
