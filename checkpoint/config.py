@@ -54,8 +54,8 @@ class CheckpointConfig:
     """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
     trustees: list[str] = field(default_factory=list)
     """Seal the checkpoints for these trustees: public keys from `tessera trustee key`, or names of keys that this
-    machine makes and keeps; `owner` is yours. Empty: a club takes its first members, and a resumed run keeps its
-    trustees. Without any, whoever can read `url` can read the model."""
+    machine makes and keeps; `owner` is yours. Empty: a club's first members, a resumed run's trustees, or the
+    owner of an invitation or an open run. Other runs stay plain."""
     threshold: Annotated[int, Interval(ge=0, le=MAX_TRUSTEES)] = 0
     """Trustees needed to open a checkpoint. 0: more than half of them, but a resumed run may keep its earlier
     threshold."""

@@ -76,7 +76,7 @@ class ServeConfig:
     """The owner's API keys, as in `tessera keys --file`. Empty: one file for all runs of this user."""
     model_name: str = ""
     """What clients ask for. Empty: the run id, or the name of a pretrained model that is served as it is."""
-    chat_tokens: Annotated[int, Interval(ge=1, le=1 << 20), Unit("tokens")] = 1024
+    chat_tokens: Annotated[int, Interval(ge=1, le=1 << 20), Unit("tokens")] = 4096
     """Longest answer in a chat whose client sets no `max_tokens`. By default, guests take the founders' value."""
     prefix_cache_s: Annotated[int, Interval(ge=0, le=604_800), Unit("s")] = 3600
     """How long a participant here keeps a chat's cache for its next turn at most. 0: it keeps none."""

@@ -31,5 +31,4 @@ optimizer:
 checkpoint:
   interval: 20
 serve:
-  chat_tokens: 4096  # for clients that set no limit; a model that reasons needs more than the default
   draft_model: auto  # a small model of the same family makes a large one's chat faster

@@ -35,7 +35,6 @@ optimizer:
   warmup_steps: 1000
   beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
-  # Homes share no folder. To keep the model, give every site the same bucket. None of them can read what is in it:
+  # Invited homes share no folder, so give every site the same bucket. Only the key of whoever invites opens it:
   # url: s3://bucket/folder
   interval: 32  # a checkpoint ends a round
-  trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

@@ -81,4 +81,3 @@ checkpoint:
   # Damage may be noticed late, and the newest three cover eight hours. Together these take about 1 TB:
   keep_every_n: 4096  # about one a day, if a step takes 20 s
   keep_hours: 672  # for four weeks
-  trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

@@ -81,4 +81,3 @@ checkpoint:
   # Damage may be noticed late, and the newest three cover 18 hours. Together these take about 2.5 TB:
   keep_every_n: 1024  # about one a day, if a step takes 85 s
   keep_hours: 672  # for four weeks
-  trustees: [owner]  # whoever invites can open it alone, until you add the keys of others: `tessera trustee --help`

@@ -44,4 +44,3 @@ optimizer:
   decay_embeddings: false
 checkpoint:
   interval: 16
-  trustees: [owner]

@@ -236,9 +236,9 @@ def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Cons
     from orchestrator.run.participants.invitations import write_invitation
     from orchestrator.run.participants.site_shares import invitation_notes
     from orchestrator.run.preparation.resolve import resolve_config
-    from orchestrator.trustee.sealed_run import invitation_readers
+    from orchestrator.trustee.sealed_run import invitation_readers, sealed_for_sites
 
-    config = resolve_config(config, console)
+    config = sealed_for_sites(resolve_config(config, console), folder)
     members = write_invitation(config, folder, addresses, sites)
     for member in members:
         console.print(f"{member.name}: stage {member.stage}, {member.address}", markup=False, highlight=False)

@@ -8,6 +8,7 @@ import logging
 import shlex
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from actors.run_events.base import RunEvent
@@ -41,12 +42,14 @@ def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
     """Return the config with the public keys of its trustees and its owner. Raises ValueError, OSError.
 
     A run that names no trustees keeps those of the checkpoint that it resumes. One that names no threshold keeps a
-    chosen one, as far as it has trustees.
+    chosen one, as far as it has trustees. If others can read its store, a run is sealed without being asked.
     """
     settings = config.checkpoint
     terms = resumed.seal if resumed is not None else None
     if terms is not None and not settings.is_sealed:
         settings = replace(settings, trustees=list(terms.trustees), threshold=terms.threshold)
+    if not settings.is_sealed:
+        settings = _sealed_by_default(config, resumed)
     if resumed is not None and not settings.threshold:
         kept = min(chosen_threshold(resumed), len(settings.trustees))
         if kept > settings.trustees_needed:
@@ -63,6 +66,30 @@ def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
     named = resumed.digest if resumed is not None else ""
     sealed = replace(settings, trustees=trustees, owner=keys[OWNER], training=training, resume_manifest=named)
     return replace(config, checkpoint=sealed)
+
+
+def _sealed_by_default(config: RunConfig, resumed: Manifest | None) -> CheckpointConfig:
+    """Return the settings of a run that names no trustees. One person's run stays plain: a lost key would lose it."""
+    settings = config.checkpoint
+    if not (config.site.trains and settings.url):
+        return settings
+    if not config.site.starts_all:  # all sites have to agree, so the invitation decides
+        roster = _roster(config)
+        return replace(settings, trustees=roster.get("trustees", []), threshold=roster.get("threshold", 0))
+    # An earlier release has begun it plain, perhaps on machines that would lose a key.
+    stays_plain = resumed is not None and saved_settings(resumed).get("layout", {}).get("reserved_stages")
+    return replace(settings, trustees=[OWNER]) if config.layout.reserved_stages and not stays_plain else settings
+
+
+def sealed_for_sites(config: RunConfig, folder: Path) -> RunConfig:
+    """Return the config of an invitation, whose owner is the trustee unless it names others.
+
+    Sites may still have the roster of an earlier, plain invitation in this folder. That run stays plain.
+    """
+    is_plain = (folder / ROSTER).exists() and not _sealed_entry(folder)
+    if config.checkpoint.is_sealed or is_plain:
+        return config
+    return replace(config, checkpoint=replace(config.checkpoint, trustees=[OWNER]))
 
 
 def chosen_threshold(manifest: Manifest) -> int:
@@ -117,10 +144,19 @@ def invitation_entries(config: RunConfig, authority: bytes) -> dict[str, Any]:
 
 
 def _roster(config: RunConfig) -> dict[str, Any]:
+    return _sealed_entry(config.site.folder)
+
+
+def _sealed_entry(folder: Path) -> dict[str, Any]:
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-        found = json.loads((config.site.folder / ROSTER).read_bytes())["sealed"]
+        found = json.loads((folder / ROSTER).read_bytes())["sealed"]
         keys = {name: str(PublicKey.parse(key)) for name, key in found["keys"].items()}
-        return {"keys": keys, "endorsement": bytes.fromhex(found["endorsement"])}
+        return {
+            "keys": keys,
+            "endorsement": bytes.fromhex(found["endorsement"]),
+            "trustees": [str(one) for one in found.get("trustees", [OWNER])],  # as the shipped configs had it
+            "threshold": int(found.get("threshold", 0)),
+        }
     return {}
 
 
@@ -186,8 +222,8 @@ def readers(settings: CheckpointConfig) -> str:
         return "This run stores no checkpoints: each stage can be read only on the machines that hold it."
     if not settings.is_sealed:
         return (
-            "Checkpoints are not sealed: whoever can read their folder, such as every founding site, can read the "
-            "whole model. checkpoint.trustees seals them."
+            "Checkpoints are not sealed: whoever can read their folder can read the whole model. checkpoint.trustees "
+            "seals them."
         )
     line = _sealed_readers(settings)
     with contextlib.suppress(StoreError):  # the run says what is wrong with its store
@@ -215,10 +251,12 @@ def plain_checkpoints(url: str) -> list[str]:
 def invitation_readers(config: RunConfig) -> list[str]:
     """Return who can read the model of a run to which this machine has invited, and what it has to run for that."""
     settings = config.checkpoint
-    if not (settings.is_sealed and settings.url):
+    if not settings.is_sealed:
         return []
     keys = _own_keys(settings)
     settings = replace(settings, trustees=[keys.get(one, one) for one in settings.trustees], owner=keys[OWNER])
+    if not settings.url:  # each site may name it
+        return [_sealed_readers(settings)]
     commands = without_driver(settings)[1:]
     needed = ["Unless this machine is a site of the run, a resume or rollback needs this here:"] * bool(commands)
     return [readers(settings), *needed, *commands]
@@ -248,8 +286,8 @@ def _sealed_readers(settings: CheckpointConfig) -> str:
     names = ", ".join(map(key_name, settings.trustees))
     if len(here) == len(settings.trustees) == 1:
         return (
-            f"Checkpoints are sealed, and you are their only trustee: you can read the whole model, and nobody else. "
-            f"Keep a copy of {here[0].path}. checkpoint.trustees names others."
+            f"Checkpoints are sealed, and you are their only trustee: only the key in {here[0].path} opens the model, "
+            "so keep a copy of it. checkpoint.trustees names others."
         )
     who = f"{needed} of the trustees {names} together"
     if needed == 1:
@@ -257,7 +295,7 @@ def _sealed_readers(settings: CheckpointConfig) -> str:
     line = f"Checkpoints are sealed: only {who} can read the model."
     if here:
         line += f" This machine has the keys of {len(here)}, in {here[0].path.parent}."
-    if len(here) < needed:
+    if len(here) < needed and _stores(settings):
         played = {str(one.key.public) for one in here}
         other = key_name(next(one for one in settings.trustees if one not in played))
         places = shlex.join(shareable(url) if "://" in url else url for url in _stores(settings))

@@ -53,7 +53,7 @@ class Site:
 def test_two_sites_stop_resume_restart_and_serve_a_sealed_model(tmp_path: Path) -> None:
     url = str(tmp_path / "store")
     settings = [*SMALL, *PACED, "layout.stages=2", "layout.replicas=1", "train.steps=2000", "checkpoint.interval=3"]
-    settings += [f"checkpoint.url={url}", f"checkpoint.resume={url}", "checkpoint.trustees=[owner]"]
+    settings += [f"checkpoint.url={url}", f"checkpoint.resume={url}"]
 
     def invite(run_id: str) -> Path:
         options = [f"--address=127.0.0.1:{port}" for port in free_ports(2)] + ["--site=a", "--site=b"]

@@ -76,6 +76,7 @@ def test_a_participant_of_the_last_release_trains_with_a_new_one(release: str, t
             address = cluster.stdout.readline().strip()
             assert address.startswith("127.0.0.1:"), "without an address, `train` would look for any cluster"
             own = [f"ray.address={address}", f"mesh.participants=[{name}]", f"telemetry.output={tmp_path / name}"]
+            own.append(f"checkpoint.url={tmp_path / 'store'}")
             site = python(tree, "-m", "orchestrator", "train", *SETTINGS, *own, f"mesh.invitation_dir={invitation}")
             sites.append(stack.enter_context(site))
             stack.callback(sites[-1].kill)

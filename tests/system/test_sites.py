@@ -17,6 +17,8 @@ import pytest
 from actors.participant.storage.state_dir import participants_folder
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import client_context
+from checkpoint.catalog import newest_good
+from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.run.local.local_cluster import LocalCluster
 from orchestrator.run.participants.tickets import Ticket
@@ -31,6 +33,7 @@ pytestmark = pytest.mark.system
 def test_two_ray_clusters_train_one_model(cluster: Cluster, tmp_path: Path) -> None:
     """The participants know each other only from the invitation. The second site uses its devices in another way."""
     settings = [*SMALL, "layout.stages=2", "layout.replicas=1", "train.steps=5", "run_id=two-sites"]
+    settings.append(f"checkpoint.url={tmp_path / 'store'}")
     addresses = [f"--address=127.0.0.1:{port}" for port in free_ports(2)]
     invitation = tmp_path / "invitation"
     invite = [sys.executable, "-m", "orchestrator", "invite", "--out", str(invitation), *addresses, *settings]
@@ -64,6 +67,8 @@ def test_two_ray_clusters_train_one_model(cluster: Cluster, tmp_path: Path) -> N
     losses = [[step["loss"] for step in report["steps"]] for report in reports]
     assert len(losses[0]) == 5
     assert losses[0] == losses[1]
+    assert main(["export", str(tmp_path / "store"), str(tmp_path / "model")]) == 0
+    assert newest_good(Store.open(str(tmp_path / "store")))[0].seal is not None
 
 
 def status_command(cluster: Cluster, run_id: str, *options: str) -> list[str]:

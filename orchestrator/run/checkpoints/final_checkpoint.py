@@ -162,8 +162,8 @@ def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
     """Return the line of a run without a store."""
     if not config.site.manages and config.checkpoint.is_sealed and config.checkpoint.url:
         return f"The model is sealed in {config.checkpoint.url}. Only its trustees can open it."
-    if not config.site.manages:
-        known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
+    known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
+    if known or not config.site.manages:
         there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"
         return f"The model is not kept on this machine. The run's owner {there}."
     return f"The model {tense} kept. To keep it, set checkpoint.url to a bucket or a folder that all machines share."

@@ -24,6 +24,7 @@ from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.given_up import arguments, choice_of, follows_choice, without_choice
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
+from orchestrator.run.participants.invitations import check_site_keeps_model
 from orchestrator.run.slurm.job import restart_count
 from orchestrator.saved.changed_settings import saved_settings
 from orchestrator.saved.choice import MODELS
@@ -52,8 +53,7 @@ def with_store(config: RunConfig, say: Callable[[str], None], *, begins_anew: bo
         remember_places(config)
     settings = config.checkpoint
     if not config.site.starts_all:  # sites share no folder, and all begin with one checkpoint
-        if not settings.url and config.site.manages and config.site.trains and not config.mesh.hosted:
-            say("This run does not keep its model: sites share no folder. Set checkpoint.url to a bucket at all sites.")
+        check_site_keeps_model(config)
         return _with_common_store(config, say) if settings.url and config.site.chooses_start else config
     if settings.url:
         return _with_named_store(config, say)

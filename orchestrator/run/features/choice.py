@@ -19,6 +19,7 @@ from orchestrator.run.control.kept_changes import ChangeKeeper
 from orchestrator.run.features.averaging_advice import AveragingWatch
 from orchestrator.run.features.catching_up import CatchingUp
 from orchestrator.run.features.club_scores import WantedScores
+from orchestrator.run.features.common_store import CommonStore
 from orchestrator.run.features.earlier_cuts import EarlierCuts
 from orchestrator.run.features.evaluations import ScheduledEvaluations, evaluation_job
 from orchestrator.run.features.feature import DriverContext, Feature
@@ -50,6 +51,9 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     is_mirrored = bool(config.checkpoint.copies) if context.has_attached else not context.has_own_cluster
     if is_mirrored and may_keep_on_nodes(config):
         yield MirroredCheckpoints(context)
+    needs_common_store = site.starts_all and site.trains and (config.checkpoint.is_sealed or config.layout.reserved)
+    if needs_common_store and not (context.has_own_cluster or context.has_attached):
+        yield CommonStore(context)
     if config.layout.reserved_stages and site.founds and site.trains:
         from orchestrator.run.features.door import DoorAndPage
 

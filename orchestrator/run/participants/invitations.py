@@ -14,6 +14,7 @@ from typing import Any
 from actors.interface.listen_address import ListenAddress
 from actors.interface.spec import ParticipantSpec
 from actors.membership.view import Member
+from actors.participant.storage.stable_storage import has_begun
 from actors.participant.storage.state_dir import DOOR
 from actors.transport.connections.address import check_reachable, join_address, split_address
 from actors.transport.security.identity import Identity, Owner, authority_id, is_signed
@@ -34,7 +35,7 @@ from orchestrator.run.participants.addresses import configured_address, invited_
 from orchestrator.run.participants.founding import founding_signature, voters_of
 from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
 from orchestrator.run.participants.specs import initial_participants, initial_specs, participant_spec
-from orchestrator.trustee.sealed_run import invitation_entries
+from orchestrator.trustee.sealed_run import invitation_entries, sealed_for_sites
 from sharding.config import ModelConfig
 from sharding.plan.layer_shares import LayerShares
 
@@ -99,7 +100,9 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
             Delegate.create(owner, f"{DOOR}{len(members)}", config.run_id, door, separate=True)
     data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
     signature = founding_signature(config.run_id, owner, members)
-    sealed = invitation_entries(config, owner.ca_pem)
+    config = sealed_for_sites(config, folder)
+    if sealed := invitation_entries(config, owner.ca_pem):  # for sites whose configs name no trustees
+        sealed["sealed"] |= {"trustees": config.checkpoint.trustees, "threshold": config.checkpoint.threshold}
     sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
     sizes |= {"teaches": config.train.teaches, "similar_questions": config.train.similar_questions}
     entries = {**sealed, "sizes": sizes, LEVEL: NEWEST_LEVEL}
@@ -273,6 +276,22 @@ def _check_layout(config: RunConfig, members: Sequence[Member], path: Path) -> N
             f"mesh.invitation_dir: {path} was made for another layout ({len(members)} participants in {len(invited)} "
             f"stages) than layout.stages={layout.stages}{holders} and layout.replicas={layout.replicas}. Use the "
             "config with which it was made, or invite again."
+        )
+
+
+def check_site_keeps_model(config: RunConfig) -> None:
+    """Raise ConfigError for an invited site without a store, unless earlier sites of the roster can save its stages.
+
+    A site of a run that is under way may always come back.
+    """
+    if config.checkpoint.url or not (config.site.is_invited and config.site.chooses_start and config.site.trains):
+        return
+    members = read_invitation(config)[1]
+    here = set(config.site.names or (member.name for member in members))
+    first_of_stage = {member.stage: member.name for member in reversed(members)}
+    if here.intersection(first_of_stage.values()) and not any(has_begun(config.site.folder / name, 0) for name in here):
+        raise ConfigError(
+            "This run would not keep its model: set checkpoint.url to a bucket or a folder that all sites share."
         )
 
 

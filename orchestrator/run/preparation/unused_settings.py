@@ -216,7 +216,7 @@ def _checkpoint(config: RunConfig) -> Notes:
     if is_club:
         yield from _unused(config, "a club waits for its trustees without a limit", "checkpoint.trustee_timeout_s")
         return
-    if not (store.is_sealed or store.resume):
+    if not (store.is_sealed or store.resume or config.layout.reserved_stages) and config.site.starts_all:
         yield from _unused(config, "there are no checkpoint.trustees", "checkpoint.trustee_timeout_s")
 
 

@@ -179,13 +179,20 @@ def test_a_later_run_waits_a_while_for_all_members_of_the_last_one(comes):
     assert machine.handle(100 + RETURN_S - comes, event) == [life.Plan(present)]
 
 
+def follows_first_notice(machine, now, *decision):
+    """Return what a founder does, once her folder has said that she has confirmed the list of founders."""
+    assert kinds(machine.handle(now, answer(TRAINS_1, *decision))) == [life.Keep, life.Inspect]
+    machine.handle(now, life.Inspected(StoredState(TRAINS_1)))
+    return kinds(machine.handle(now, answer(TRAINS_1, *decision)))
+
+
 def test_a_guest_applies_and_then_starts_with_the_founded_notice():
     machine = guest(StoredState())
     draft = answer(notice(1, FIRST, founders=()))
     assert machine.handle(0, draft)[-1] == life.Ask(draft.answers[0])
     assert kinds(machine.handle(0, draft)) == [life.Wait]
     machine.handle(1, life.Tick())
-    assert kinds(machine.handle(1, answer(TRAINS_1))) == [life.Keep, life.StartRun]
+    assert follows_first_notice(machine, 1) == [life.StartRun]
 
 
 @pytest.mark.parametrize(
@@ -211,7 +218,7 @@ def test_a_guest_shows_her_notice_to_a_host_with_an_old_folder_and_keeps_it(offe
 
 def test_a_guest_leaves_a_start_that_has_decided_nothing_when_the_host_has_gone_back():
     machine = guest(StoredState(notice(2, replace(FIRST, run="restart"))))
-    assert kinds(machine.handle(0, answer(TRAINS_1, "decision"))) == [life.Keep, life.StartRun]
+    assert follows_first_notice(machine, 0, "decision") == [life.StartRun]
 
 
 def test_a_guest_whose_run_goes_on_asks_now_and_then():
@@ -377,7 +384,7 @@ def test_no_start_is_advised_for_another_try_of_a_version_that_has_diverged():
 
 def failed_founder():
     machine = guest(StoredState())
-    machine.handle(0, answer(TRAINS_1))
+    follows_first_notice(machine, 0)
     assert machine.handle(1, life.RunEnded("failed", failure="Too little memory.")) == [life.Ask()]
     return machine
 

@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
+from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import pytest
 
+from actors.interface.errors import CannotStartError
+from actors.participant.storage.stable_storage import BEGAN
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.cli.joining.join import joining_config, prepare
+from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.checkpoints.store_choice import with_store
+from orchestrator.run.features.common_store import CommonStore
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.guest_store import store_settings, with_store_if_there
 from orchestrator.run.participants.invitations import read_founding, write_invitation
@@ -75,6 +85,79 @@ def test_a_run_says_who_can_read_its_model() -> None:
     assert without_driver(alone)[1:] == ["  tessera trustee run owner kept"]
 
 
+OPEN = ["layout.reserved_stages=[-1]", "averaging.interval=4", "layout.max_model_share=1"]
+
+
+def test_an_invitation_seals_unasked_and_says_which_key_opens_the_model(tmp_path, monkeypatch, capsys):
+    Path("corpus.txt").write_text("some text of a small corpus\n" * 500)
+    addresses = [f"--address={address}" for address in HOMES]
+    settings = [*TWO, "model.vocab_size=0", "data.source=corpus.txt", "checkpoint.url=store"]
+    assert main(["invite", "--out=bundle", *addresses, *settings]) == 0
+    owner = KeyFolder.load("owner")
+    (line,) = (line for line in capsys.readouterr().out.splitlines() if "sealed" in line)
+    assert str(owner.path) in line
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "elsewhere"))
+    site = resolved("checkpoint.url=store", "mesh.invitation_dir=bundle").checkpoint
+    assert site.trustees == [str(owner.key.public)] and not played_keys()
+
+
+def test_a_site_that_names_no_trustees_takes_those_of_its_invitation(tmp_path):
+    sealed = [f"checkpoint.trustees=[owner,{ADA}]", "checkpoint.threshold=1"]
+    write_invitation(load(None, [*TWO, *sealed]), tmp_path / "bundle", HOMES)
+    site = ["checkpoint.url=store", "mesh.invitation_dir=bundle"]
+    assert resolved(*site).checkpoint == resolved(*site, *sealed).checkpoint
+
+
+def test_the_plain_invitation_of_an_earlier_release_stays_plain_also_if_it_is_made_again(tmp_path):
+    write_invitation(load(None, TWO), tmp_path / "bundle", HOMES)
+    roster = json.loads(Path("bundle/roster.json").read_text())
+    del roster["sealed"]
+    Path("bundle/roster.json").write_text(json.dumps(roster))
+    write_invitation(load(None, TWO), tmp_path / "bundle", HOMES)
+    assert not resolved("checkpoint.url=store", "mesh.invitation_dir=bundle").checkpoint.is_sealed
+
+
+def test_an_open_run_is_sealed_unasked_unless_it_has_begun_plain():
+    settings = resolved(*OPEN, "checkpoint.url=store")
+    assert settings.checkpoint.trustees == [own_public_key()]
+    for layout, is_sealed in (({"reserved_stages": [-1]}, False), ({"reserved_stages": []}, True)):
+        with patch.object(sealed_run, "saved_settings", return_value={"layout": layout}):
+            resumed = sealed_run.with_trustees(load(None, [*TWO, *OPEN, "checkpoint.url=store"]), Mock(seal=None))
+        assert resumed.checkpoint.is_sealed == is_sealed
+
+
+def test_a_site_starts_without_a_store_only_if_others_save_its_stages_or_its_run_is_under_way(tmp_path):
+    replicas = [*TWO, "layout.replicas=2"]
+    members = write_invitation(load(None, replicas), tmp_path / "bundle", [f"192.0.2.{n}:7000" for n in range(1, 5)])
+    first, second = ([one.name for one in members if one.stage == stage] for stage in (0, 1))
+
+    def start(*names):
+        site = ["data.fingerprint=f", "mesh.invitation_dir=bundle", f"mesh.participants=[{','.join(names)}]"]
+        return with_store(load(None, [*replicas, *site]), print)
+
+    for names in ([], [first[0]], [first[1], second[0]]):
+        with pytest.raises(ConfigError, match=r"would not keep its model: set checkpoint\.url"):
+            start(*names)
+    start(first[1], second[1])
+    (tmp_path / "bundle" / first[0] / BEGAN).write_text("0")
+    start(first[0])
+
+
+@pytest.mark.parametrize(("sees", "starts"), [("TFFT", True), ("TTFF", False), ("TT--", True)])
+def test_an_open_run_starts_only_if_each_stage_sees_its_folder(tmp_path, sees, starts):
+    def participant(number, answer):
+        call = Future()
+        call.set_exception(OSError()) if answer == "-" else call.set_result(answer == "T")
+        actor = Mock(**{"on_disk.remote.return_value.future.return_value": call})
+        return SimpleNamespace(actor=actor, spec=Mock(stage=Mock(index=number // 2)))
+
+    Path("store").mkdir()
+    check = CommonStore(Mock(participants=[participant(*entry) for entry in enumerate(sees)]))
+    with contextlib.nullcontext() if starts else pytest.raises(CannotStartError, match="stage 1 do not share"):
+        check.begin(resolved(*OPEN, "checkpoint.url=store"), None)
+    assert not list(Path("store").glob(".*"))
+
+
 def test_an_invited_site_shows_trustees_who_owns_the_run(site: RunConfig) -> None:
     (run,) = StoredRuns(Store.open(site.checkpoint.url)).named("r")
     assert (str(run.owner), run.genesis.config_hash) == (site.checkpoint.owner, config_hash(site))
@@ -129,4 +212,4 @@ def test_the_keys_of_a_site_do_not_answer_for_the_run_of_another_owner(site: Run
 
 def test_an_invitation_says_who_can_read_the_model_and_what_its_trustee_runs() -> None:
     lines = sealed_run.invitation_readers(load(None, [*TWO, "checkpoint.trustees=[owner]", "checkpoint.url=/store"]))
-    assert "Keep a copy of" in lines[0] and lines[-1] == "  tessera trustee run owner /store"
+    assert "keep a copy of" in lines[0] and lines[-1] == "  tessera trustee run owner /store"

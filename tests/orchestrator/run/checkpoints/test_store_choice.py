@@ -63,8 +63,3 @@ def test_a_folder_that_the_user_names_is_continued_only_with_the_same_settings(t
     train(start(tmp_path, named), 7)
     assert start(tmp_path, named).checkpoint.resume == str(tmp_path / "kept")
     assert start(tmp_path, named, "optimizer.lr=0.1").checkpoint.resume == ""
-
-
-def test_invited_sites_share_no_folder_and_hear_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert start(tmp_path, "mesh.invitation_dir=/invitation").checkpoint.url == ""
-    assert "Set checkpoint.url to a bucket" in capsys.readouterr().out
