@@ -85,12 +85,13 @@ def _band(
         if before or stage > min(stages):
             x += BETWEEN
         places = _places(len(stages[stage]), x, middle)
+        linked = _linked(stages[stage], places)
         if before or stage > min(stages):
-            outer = [place for place in places if place[0] == x]
+            outer = [place for place in linked if place[0] == x]
             pill = (x - BETWEEN / 2, middle)
             links.append(_boundary(before, outer, pill, stage - 1, boundaries.get(stage - 1)))
         right = max(place[0] for place in places)
-        before = [(px + NODE_W, py) for px, py in places if px == right]
+        before = [(px + NODE_W, py) for px, py in linked if px == right]
         parts.append(_stage(stage, stages[stage], places, speed))
         x = right + NODE_W
     if row[-1] < max(stages):
@@ -107,6 +108,11 @@ def _places(number: int, x: float, middle: float) -> list[tuple[float, float]]:
     return [(x + (i // rows) * (NODE_W + GAP_X), top + (i % rows) * (NODE_H + GAP_Y)) for i in range(number)]
 
 
+def _linked(members: Sequence[Mapping[str, Any]], places: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
+    """Return the places of those who exchange tensors. Nothing leads to one that is lost."""
+    return [place for member, place in zip(members, places, strict=True) if member.get("state") != "dead"]
+
+
 def _stage(
     stage: int, members: Sequence[Mapping[str, Any]], places: Sequence[tuple[float, float]], speed: Mapping[str, float]
 ) -> Markup:
@@ -121,7 +127,7 @@ def _stage(
         tag("text", f"stage {stage}", x=centre, y=16, class_="stage-name mid"),
         tag("text", what.replace("embedding", "embed"), x=centre, y=33, class_="tick mid"),
     )
-    rings = [_averaging(a, b) for a, b in itertools.pairwise(places) if a[0] == b[0]]
+    rings = [_averaging(a, b) for a, b in itertools.pairwise(_linked(members, places)) if a[0] == b[0]]
     nodes = [_node(member, place, speed) for member, place in zip(members, places, strict=True)]
     return join([heading, *rings, *nodes])
 

@@ -102,6 +102,11 @@ def test_a_participant_that_is_lost_after_the_last_step_is_no_bottleneck():
     assert status_bottleneck(replace(status, participants=tuple(runs.participants(2, 2, dead=1)))) is None
 
 
+def test_no_link_of_the_mesh_leads_to_a_lost_participant(quickstart):
+    mesh = render_page(quickstart.finish()).partition('aria-label="The mesh')[2].partition("</svg>")[0]
+    assert mesh.count("<path") == 4 and mesh.count("average their gradients") == 2
+
+
 def test_no_bar_is_longer_than_the_sentence_allows():
     assert "No shard and no line is busy for more than 59 %" in found({"a1": profile(5.84)}).sentence
     assert "no stage in the mean of its replicas, is busy for more than 55 %" in found({"a1": profile(8)}).sentence
