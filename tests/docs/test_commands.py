@@ -18,6 +18,7 @@ import click
 import pytest
 from rich.console import Console
 
+from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, clean_up
 from checkpoint.storage.store import Store
@@ -42,7 +43,8 @@ def train(self: driver.Driver, config: RunConfig, *_: object) -> int:
     """Write the checkpoints of a run instead of training."""
     settings = config.checkpoint
     self.telemetry.detach()
-    if settings.url:
+    is_saved_by_other_site = config.site.is_invited and checkpoint_ids(Store.open(settings.url))
+    if settings.url and not is_saved_by_other_site:
         store = Store.open(settings.url)
         first = settings.first_commit // settings.interval + 1
         regular = range(first * settings.interval, config.train.steps, settings.interval)
