@@ -212,7 +212,7 @@ class OptimizerConfig:
     beta1: Annotated[float, Interval(ge=0, lt=1)] = 0.9
     """Decay rate of AdamW's first moment."""
     beta2: Annotated[float, Interval(ge=0, lt=1)] = 0.95
-    """Decay rate of AdamW's second moment."""
+    """Decay rate of AdamW's second moment. With local steps, a new model's default is 0.99."""
     eps: Annotated[float, Interval(ge=1e-30, le=1)] = 1e-8
     """Added to AdamW's denominator."""
     weight_decay: Annotated[float, Interval(ge=0, le=100)] = 0.1
@@ -264,7 +264,8 @@ class AveragingConfig:
     """Bits of each value when replicas average: 32, 16, 8, 4 or 2."""
     outer_lr: Annotated[float, Interval(gt=0, le=10)] = 0.6
     """With an interval above 1: learning rate of the outer step that ends a round. Rounds shorter than both the
-    interval and 16 steps are nearer to the plain mean of the weights, which has rate 1 and no momentum."""
+    interval and 16 steps are nearer to the plain mean of the weights, which has rate 1 and no momentum. A new
+    model's default is 0.8 with AdamW or Muon."""
     outer_momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.65
     """Momentum of that step, with `nesterov`."""
     growth: Annotated[float, Interval(ge=0, le=1_000)] = 0.0625
@@ -272,8 +273,8 @@ class AveragingConfig:
     before it. 0: no such limit."""
     flowing: bool = False
     """Inner steps overlap, a contributor's late work is dropped, and parts of the average are clipped. It applies to
-    open runs with an interval above 1 that reserve their last stage, without `consensus.liars` or preference pairs. All
-    other runs count each microbatch exactly once."""
+    open runs with an interval above 1 that reserve their last stage, without `consensus.liars` or preference pairs,
+    and is their default. All other runs count each microbatch exactly once."""
     outer_optimizer: str = "nesterov"
     """With an interval above 1: the optimizer whose step ends a round. `nesterov`, or the name of a custom one."""
     outer_options: dict[str, Any] = field(default_factory=dict, hash=False)
@@ -406,8 +407,8 @@ class LayoutConfig:
     strangers join as contributors, which never vote."""
     holders: Annotated[int, Interval(ge=0, le=1_000)] = 0
     """Founders that the launcher starts on the CPU for each stage that is not reserved, beside its replicas. They keep
-    its state, write its checkpoints and feed newcomers, and train only if nobody else can. With 2, the run goes on
-    while one is off. It has no effect in a closed run."""
+    its state, write its checkpoints and feed newcomers, and train only if nobody else can. With 2, an open run's
+    default, it goes on while one is off. It has no effect in a closed run."""
     majority_cuts: bool = False
     """Labs that found a club in advance get a cut for each majority of them, and train with whoever has cards."""
     lost_lab_wait_s: Annotated[float, Interval(ge=0, le=100_000_000), Unit("s")] = 3600.0

@@ -72,8 +72,8 @@ class TrainConfig:
     newest three. 0: none, except on holders. Above 0, founders of a run with holders write one in every round."""
     on_stage_lost: LostStagePolicy = LostStagePolicy.WAIT
     """When all participants of a stage are lost: `wait` until the run can return to a commit of which every stage has a
-    snapshot; `spare` is the same, for runs with layout.spares; `rollback`, a club's default, usually to the newest
-    checkpoint; `stop` to end the run."""
+    snapshot; `spare` is the same, for runs with layout.spares; `rollback`, the default of clubs and open runs,
+    usually to the newest checkpoint; `stop` to end the run."""
     keep_best: bool = False
     """Write a checkpoint at each validation, and keep the one with the lowest validation loss. `export`, `serve` and
     `generate` then prefer it."""

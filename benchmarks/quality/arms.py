@@ -84,7 +84,7 @@ ALONE = Arm("alone", ("layout.replicas=1", *EVERY_STEP))
 """One replica of each stage trains all tokens. It has the codec, so its loss also shows what that costs by itself."""
 MAIN = (EXACT, HOME, FROZEN, ALONE)
 DEFAULTS = ("optimizer.beta2=0.95", "averaging.outer_lr=0.6")
-"""What a config gets that names only the interval and the bits."""
+"""The defaults of runs without local steps."""
 DOUBLE_RATE = "optimizer.lr=0.006"
 """A larger outer step acts like a higher learning rate. These arms show whether that explains the loss of `HOME`."""
 VARIANTS = (

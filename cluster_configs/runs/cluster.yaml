@@ -8,12 +8,9 @@ layout:
   stages: 2
   replicas: 2
   max_replicas: 4
-  max_model_share: 0.6
 local:
   dtype: auto
   compile: auto
-mesh:
-  profile: lan
 train:
   steps: 200
   num_microbatches: 16

@@ -14,7 +14,6 @@ local:
 averaging:  # replicas take local steps, and average rarely; `tessera plan` finds the interval for your links
   interval: 32
   bits: 4
-  outer_lr: 0.8
 mesh:
   profile: wan
 train:
@@ -26,7 +25,6 @@ train:
 optimizer:
   lr: 0.002
   warmup_steps: 100
-  beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
   interval: 128
   trustees: [owner]  # sealed, but you alone can open it until you add the keys of others: `tessera trustee --help`

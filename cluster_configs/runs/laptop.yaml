@@ -6,7 +6,6 @@ model:
 layout:
   stages: 2
   replicas: 1
-  max_model_share: 0.6
 local:
   threads: 2
   dtype: auto

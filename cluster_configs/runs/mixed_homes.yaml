@@ -21,7 +21,6 @@ codec:
 averaging:  # exact averages in every step would take most of the time; `tessera plan` finds the interval for your links
   interval: 32
   bits: 4
-  outer_lr: 0.8
 mesh:
   profile: wan
 train:
@@ -33,7 +32,6 @@ train:
 optimizer:
   lr: 0.0004
   warmup_steps: 1000
-  beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
   # Invited homes share no folder, so give every site the same bucket. Only the key of whoever invites opens it:
   # url: s3://bucket/folder

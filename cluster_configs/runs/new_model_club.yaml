@@ -16,7 +16,6 @@ local:
 averaging:  # `tessera plan` finds the interval for your links
   interval: 32
   bits: 4
-  outer_lr: 0.8
 mesh:
   profile: wan
 train:
@@ -28,6 +27,5 @@ train:
 optimizer:
   lr: 0.002
   warmup_steps: 100
-  beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
   interval: 128

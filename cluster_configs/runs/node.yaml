@@ -8,7 +8,6 @@ model:
 layout:
   stages: 2
   replicas: 1
-  max_model_share: 0.6
 local:
   tensor_parallel: 2
   data_parallel: 2

@@ -16,8 +16,8 @@ model:
 layout:
   stages: 8  # one for each card of the lab
   layers_per_stage: [11, 16, 16, 16, 16, 15, 15, 15]  # the first stage also has the embedding
-  replicas: 1  # the founders with a GPU. As contributors come, they move to the reserved stage
-  holders: 2  # founders without a GPU, which keep the state of each open stage
+  replicas: 1  # the founders with a GPU. As contributors come, they move to the reserved stage. Each other stage
+  # also gets two holders: founders without a GPU, which keep its state
   reserved_stages: [-1]  # no stranger gets it. Two founding sites need one each, such as [0, -1]
 public:
   min_up_mbps: 100  # a slower home costs more as a further replica than it computes
@@ -45,7 +45,6 @@ codec:
   predicted_ids: 8192
 averaging:  # a longer interval gives more tokens a second, and learns less from each
   interval: 8
-  flowing: true  # nobody waits for a contributor: late work is dropped
   bits: 4
   outer_lr: 1.0
   outer_momentum: 0.5
@@ -61,14 +60,12 @@ train:
   attention_logit_every: 16  # each replica measures one microbatch in this many steps
   validate_every: 1024
   local_snapshot_interval: 256  # for contributors; founders store every round
-  on_stage_lost: rollback
   max_spike_rollbacks: 10
 optimizer:  # many replicas lose less with Muon, and with a short memory of its momentum
   name: muon
   lr: 0.0003
   embedding_lr_ratio: 48  # the root of the hidden size
   muon_momentum: 0.8
-  beta2: 0.99
   warmup_steps: 2000
   schedule: wsd  # `tessera set` can begin the decay at any time
   min_lr_ratio: 0.0

@@ -9,7 +9,6 @@ model:
 layout:
   stages: 2
   replicas: 2
-  holders: 2  # they keep the state of the first stage without computing it
   max_model_share: 0.6
   reserved_stages: [-1]  # while it runs, `tessera ticket --public` lets others contribute to the first stage
 codec:
@@ -19,7 +18,6 @@ codec:
   predicted_ids: 8192
 averaging:
   interval: 8
-  flowing: true  # nobody waits for a contributor: late work is dropped
   bits: 4
   outer_lr: 1.0
   outer_momentum: 0.5
@@ -32,14 +30,12 @@ train:
   z_loss: 0.0001
   attention_logit_every: 8
   validate_every: 16
-  on_stage_lost: rollback
   max_spike_rollbacks: 3
 optimizer:
   name: muon
   lr: 0.003
   embedding_lr_ratio: 11
   muon_momentum: 0.8
-  beta2: 0.99
   min_lr_ratio: 0.0
   decay_embeddings: false
 checkpoint:

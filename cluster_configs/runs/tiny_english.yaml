@@ -14,7 +14,6 @@ data:
 layout:
   stages: 2
   replicas: 2
-  max_model_share: 0.6
 local:
   device: cpu  # a GPU would take longer to start than this model takes to train
 emulate:

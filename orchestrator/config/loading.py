@@ -17,6 +17,7 @@ from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.adapter import replaced_by_adapter, with_adapter
 from orchestrator.config.checks import check
 from orchestrator.config.default_codec import with_default_codec
+from orchestrator.config.derived_defaults import with_derived_defaults
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import (
     Given,
@@ -218,7 +219,7 @@ def _composed(given: Given) -> RunConfig:
         former = former_defaults(config.model, config.mesh.profile, given)
         if former.keys() - given.keys():
             return _composed(former | given)
-    return with_default_codec(config, given)
+    return with_derived_defaults(with_default_codec(config, given), given)
 
 
 def as_dict(config: RunConfig) -> dict[str, Any]:

@@ -16,7 +16,10 @@ from sharding.config import ModelConfig
 
 DEFAULTS_VERSION = "defaults_version"
 """The entry that later rosters have."""
-_CHANGED = ("consensus.check_share",)
+_CHANGED = (
+    *("consensus.check_share", "layout.holders", "train.on_stage_lost"),
+    *("averaging.flowing", "averaging.outer_lr", "optimizer.beta2"),
+)
 _TRANSFORM_WIDTH = 256
 
 

@@ -38,14 +38,6 @@ LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
 
 Only programs of earlier releases read this. Plans use `worth/prices.py`."""
 
-# The values of `optimizer.beta2` and `averaging.outer_lr` in the shipped configs for homes.
-HOME_BETA2 = 0.99
-HOME_OUTER_LR = 0.8
-
-# What mostly full rounds cost two replicas, with the defaults and with those values (`scripts/bench quality`).
-FULL_ROUNDS_EXCESS = 0.03
-HOME_EXCESS = 0.002
-
 MANY_MACHINES = 24
 """From this many machines on, a new model's local steps get `MANY_REPLICAS_SETTINGS`."""
 ROUNDING_WORTH = 1.1
@@ -252,13 +244,6 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             f"takes {prices.local_steps_factor(config, replicas):.2f} times the tokens, by the measurements on a small "
             f"model{f', extrapolated to {beyond}' if beyond else ''}."
         )
-        is_studied = traits(config.optimizer).is_elementwise_adam and not outer_traits(averaging).is_custom
-        if is_studied and config.optimizer.beta2 < HOME_BETA2:
-            found[-1] += (
-                f" Try optimizer.beta2={HOME_BETA2} averaging.outer_lr={HOME_OUTER_LR}: in a small training with "
-                f"longer rounds, they lowered that cost from {100 * FULL_ROUNDS_EXCESS:.0f} % to "
-                f"{100 * HOME_EXCESS:.1f} %."
-            )
     elif averaging.bits < 32 and replicas > 1:
         found.append(f"averaging.bits={averaging.bits} rounds the gradients, so runs differ slightly from exact ones.")
     has_worth = not config.model.is_pretrained and not unpriced_codecs(config, stages)

@@ -79,7 +79,7 @@ def test_a_job_shows_its_parts_its_traces_and_its_last_checkpoint_and_says_nothi
 
     wait_for(lambda: "has joined" in log() and "traces of step 3" in log(), "the newcomer and the traces", every=1)
     first_lines = log().partition("step 1/")[0]
-    for line in ("2 stages x 1 replica", "stage-0: tensor parallel 2, data parallel 1, ZeRO 1, fp32", "int8 gradients"):
+    for line in ("2 stages x 1 replica", "stage-0: tensor parallel 2, data parallel 1, ZeRO 1, fp32", "dense (fp32)"):
         assert line in first_lines
     traces = sorted((tmp_path / "watched/traces").glob("step-2-*"))
     assert {re.sub(r"-[a-z]+-[a-z]+-rank", "", path.name) for path in traces} == {
@@ -101,7 +101,7 @@ def test_a_job_shows_its_parts_its_traces_and_its_last_checkpoint_and_says_nothi
     }
 
     said = [status()]
-    assert "2 x CPU, fp32, tensor parallel 2, data parallel 1, ZeRO 1" in said[0] and "int8 gradients" in said[0]
+    assert "2 x CPU, fp32, tensor parallel 2, data parallel 1, ZeRO 1" in said[0] and "dense (fp32)" in said[0]
     majority = [actor["pid"] for actor in actors if actor["actorClass"] == "MeshActor"][:2]
     try:
         for pid in majority:

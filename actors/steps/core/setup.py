@@ -56,10 +56,14 @@ class StepSections(Sections):
 
     @cached_property
     def has_flowing_rounds(self) -> bool:
-        """Whether `averaging.flowing` applies. It rests on the leader's word, and on losses that founders compute."""
-        is_wanted = self.averaging.flowing and self.averaging.has_local_steps
-        is_trusted = self.layout.stages - 1 in self.layout.reserved and not self.consensus.liars
-        return is_wanted and is_trusted and not self.train.has_pairs
+        """Whether `averaging.flowing` applies."""
+        return self.averaging.flowing and self.averaging.has_local_steps and self.may_flow
+
+    @property
+    def may_flow(self) -> bool:
+        """Whether rounds can flow. That rests on the leader's word, and on losses that founders compute."""
+        has_founders_losses = self.layout.stages - 1 in self.layout.reserved
+        return has_founders_losses and not self.consensus.liars and not self.train.has_pairs
 
     @property
     def is_trusted(self) -> bool:

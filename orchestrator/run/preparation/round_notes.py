@@ -51,6 +51,6 @@ def round_notes(config: RunConfig) -> list[str]:
 def _without_rounds(config: RunConfig) -> str:
     holders = ", and holders compute the optimizer's step on their CPUs" if config.layout.has_holders else ""
     return (
-        "averaging.flowing has no effect with averaging.interval=1, so every step waits for the slowest member"
+        "With averaging.interval=1, every step waits for the slowest member"
         f"{holders}. Flowing rounds need averaging.interval=2 or more."
     )
