@@ -3,6 +3,7 @@
 import pytest
 
 import tessera
+from actors.shards.cheats import Cheater
 
 pytestmark = pytest.mark.slow
 
@@ -80,3 +81,12 @@ MIXED_TYPES = {"local.overrides": [{"who": "stage-0/0", "dtype": "bf16"}, {"who"
 def test_honest_replicas_of_different_types_agree(settings):
     result, findings = simulate(settings | {"consensus.check_share": 1})
     assert (result.outcome, findings) == ("finished", [])
+
+
+@pytest.mark.parametrize(("passes", "expected"), [(2, []), (1000, ["convicted"])])
+def test_a_small_difference_convicts_only_if_it_recurs(passes, expected, monkeypatch):
+    """An honest replica in bf16 has such a difference when a token goes to another expert."""
+    factors = iter([1.3] * passes)
+    monkeypatch.setattr(Cheater, "_distort", lambda self, values, is_gradient: values * next(factors, 1.0))
+    _, findings = simulate({"consensus.check_share": 1, "train.steps": 5}, ["lie stage-0/0 noise at step 1"])
+    assert findings == expected

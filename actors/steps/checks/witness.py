@@ -21,7 +21,16 @@ from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult
 from actors.steps.checks.part_accusations import PartAccusations
 from actors.steps.checks.records import Record, Records
 from actors.steps.checks.rules import SEED_BYTES
-from actors.steps.checks.verdict import accusers_needed, differs, is_finding, is_local, points_elsewhere, proves, signed
+from actors.steps.checks.verdict import (
+    accusers_needed,
+    difference,
+    differs,
+    is_finding,
+    is_local,
+    points_elsewhere,
+    proves,
+    signed,
+)
 from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.events import Computed
@@ -47,6 +56,13 @@ MAX_FIRST_SHARE = 0.5
 """Half of a round's checks are made in its first step, which has the common weights; but not more than this share."""
 UNRELATED_IN_A_ROW = 16
 """The owner is told after this many checks of a member's later local steps that all point elsewhere than the twin's."""
+GROSS = 0.8
+"""A difference this large is pursued at once; that of unrelated results is 1.41. Rounding explains a smaller one now
+and then, as when bf16 sends a token to another expert. So that counts only if it recurs."""
+RECURRING = 2.5
+FORGIVEN = 0.25
+"""Each smaller difference adds 1 to a member's score, and each confirmed pass takes this much off. Above `RECURRING`,
+they are pursued. So a member may differ in one check of five."""
 MAX_OPEN = 16
 """Checks at a time; further ones are counted and not made."""
 SPARE_TWINS = 2
@@ -108,9 +124,11 @@ class Witness(Part, PassWatch):
         """Twin against which a holder has decided -> the step until which it is not asked. A holder has time for few
         disputes, and a wrong twin would fill that with disputes about honest members."""
         self._doubted: dict[str, int] = {}
-        """Member whose later local steps have differed -> the step until which all its first steps are checked."""
+        """Member whose work has differed without a proof -> the step until which all its first steps are checked."""
         self._unrelated: dict[str, int] = {}
         """Member -> how many checks of its later local steps in a row have pointed elsewhere."""
+        self._slips: dict[str, float] = {}
+        """Member -> its score of differences that are not `GROSS`."""
         self._confirmed: Counter[str] = Counter()
         """Member -> its passes that twins have confirmed."""
         self._opening: PlanNumber | None = None
@@ -142,6 +160,7 @@ class Witness(Part, PassWatch):
             self._turns = Turns()
             self._gradient_turns = Turns()
         self._unrelated = {peer: count for peer, count in self._unrelated.items() if view.member(peer) is not None}
+        self._slips = {peer: score for peer, score in self._slips.items() if score and view.member(peer) is not None}
         for peer in self._confirmed.keys() - view.peers:
             del self._confirmed[peer]
         for until in (self._watched, self._silent, self._doubted, self._overruled):
@@ -344,12 +363,18 @@ class Witness(Part, PassWatch):
         differing = [one for one in valid if differs(*one)]
         if valid and not differing:
             self._confirmed[checked] += 1
+            self._slips[checked] = max(0.0, self._slips.get(checked, 0.0) - FORGIVEN)
             self._disputes.agreed(checked)
             if context.is_holder(peer):
                 until = context.step + OVERRULED_ROUNDS * context.setup.averaging.interval
                 self._overruled |= dict.fromkeys(check.disagreeing, until)
                 self._doubted |= dict.fromkeys(check.disagreeing, until)
             self._watched |= dict.fromkeys(check.disagreeing, context.place(check.index)[0] + WATCHED_STEPS)
+            self._end(check, is_disputed=False)
+            return
+        if differing and not check.disagreeing and self._may_be_rounding(checked, differing):
+            self._doubt(checked)
+            self._parts.inputs_disputed()
             self._end(check, is_disputed=False)
             return
         if differing or message.other_inputs:
@@ -365,13 +390,25 @@ class Witness(Part, PassWatch):
             earlier.append(finding)
         self._ask(check)
 
+    def _may_be_rounding(self, checked: str, differing: list[tuple[SignedAnswer, TwinFinding]]) -> bool:
+        """Count a difference from the first twin's result, and return whether an honest member may have caused it."""
+        if any(difference(*one) >= GROSS for one in differing):
+            return False
+        self._slips[checked] = min(self._slips.get(checked, 0.0) + 1, RECURRING + 1)
+        return self._slips[checked] < RECURRING
+
+    def _doubt(self, peer: str) -> None:
+        """Check all passes of a member that have the common weights, until the end of the next round."""
+        context = self._context
+        self._doubted[peer] = context.step + context.setup.rounds.length(context.step) + 1
+
     def _compare_local(self, check: _Check, findings: list[tuple[SignedAnswer, TwinFinding]]) -> None:
         """End a check with unequal weights. A difference proves nothing, so it only leads to further checks."""
         context = self._context
         checked = check.route.replicas[check.stage]
         differing = [finding for answer, finding in findings if differs(answer, finding)]
         if differing:
-            self._doubted[checked] = context.step + context.setup.rounds.length(context.step) + 1
+            self._doubt(checked)
             self._parts.inputs_disputed()
         if any(map(points_elsewhere, differing)):
             self._watched[checked] = context.place(check.index)[0] + WATCHED_STEPS
@@ -399,7 +436,7 @@ class Witness(Part, PassWatch):
                 self._watched[checked] = context.place(check.index)[0] + WATCHED_STEPS
             self._disputes.report(checked, tuple(check.disagreeing))
             if check.findings and self._disputes.is_stalemate(check.stage):  # its next passes show whether that lasts
-                self._doubted[checked] = context.step + context.setup.rounds.length(context.step) + 1
+                self._doubt(checked)
                 self._disputes.unsettled(checked, check.disagreeing[0], check.stage)
         # If nobody can be convicted, they become usual, too: else all passes of a wrong replica would be checked.
         for history, value in () if len(check.disagreeing) > 1 else check.unusual:

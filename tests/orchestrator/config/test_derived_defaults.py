@@ -46,7 +46,14 @@ def test_local_steps_get_the_values_with_which_they_learn_best(settings, expecte
 
 
 def test_sites_with_an_earlier_releases_invitation_keep_its_defaults(tmp_path):
-    settings = [*OPEN, "run_id=run", "model.preset=10m", "model.vocab_size=256", "mesh.profile=wan", "layout.replicas=1"]
+    settings = [
+        *OPEN,
+        "run_id=run",
+        "model.preset=10m",
+        "model.vocab_size=256",
+        "mesh.profile=wan",
+        "layout.replicas=1",
+    ]
     write_invitation(load(None, settings), tmp_path, [f"127.0.0.1:{7000 + number}" for number in range(10)])
     site = [*settings, f"mesh.invitation_dir={tmp_path}", "checkpoint.url=kept"]
     assert (load(None, site).codec.name, *safety(load(None, site))) == ("quantized", 2, "rollback", True, 0.02)
