@@ -90,7 +90,8 @@ class LocalConfig:
     """Folder for offload=disk, best on a fast local disk. If empty, the participant's own folder."""
     activation_checkpointing: Switch = False
     """Recompute activations inside blocks in the backward pass: less memory, more compute. `auto`: a GPU recomputes
-    only the blocks for which it has no room; a CPU, a Mac or a shared GPU recomputes all."""
+    only the blocks for which it has no room; a CPU, a Mac or a shared GPU recomputes all. A run that would not fit
+    otherwise turns it on by itself."""
     compile: Switch = False
     """Compile the blocks with torch.compile, which needs a C++ compiler. `true`: the training waits for that. `auto`:
     only the built-in decoder, and only on `cuda`. That trains meanwhile, and then keeps the compiled parts that are

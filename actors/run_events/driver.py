@@ -35,6 +35,13 @@ class ParticipantAnswers(RunEvent):
     template = "{participant} answers the driver again"
 
 
+@event("memory", Severity.INFO)
+class LaunchedRecomputing(RunEvent):
+    """The participants have no room for their activations, so the driver launches them again."""
+
+    template = "the activations do not fit the memory, so the run starts with local.activation_checkpointing=auto"
+
+
 @event("launch", Severity.WARNING)
 class LaunchRepeated(RunEvent):
     """A participant's process has died during the launch, so the driver launches its site's participants again."""

@@ -30,7 +30,7 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.attachment import DriverAttached
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import CheckpointSkipped, LaunchRepeated, StartedByJob
+from actors.run_events.driver import CheckpointSkipped, LaunchedRecomputing, LaunchRepeated, StartedByJob
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
 from checkpoint.compat.moved import moved_name
@@ -53,6 +53,7 @@ from orchestrator.run.cluster.connection import (
     disconnect,
     is_cluster_gone,
 )
+from orchestrator.run.cluster.memory_check import RecomputingNeededError, recomputing
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.elastic.restart import Restarts, resolved_again
 from orchestrator.run.elastic.supervisor import Supervisor, is_supervised
@@ -610,6 +611,15 @@ class Driver:
                 if self._supervisor is not None:
                     return self._supervisor.launch(config, report)
                 return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
+            except RecomputingNeededError:
+                if config.local.recomputes:  # an override forbids it
+                    raise
+                config = dataclasses.replace(config, local=recomputing(config.local))
+                self.telemetry.report(LaunchedRecomputing())
+                end_participants(self._started)
+                self._started.clear()
+                launches -= 1
+                continue
             except DiedAtStartError as error:
                 why = str(error).rstrip(".")
             if launches == MAX_LAUNCHES:

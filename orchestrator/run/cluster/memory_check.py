@@ -12,6 +12,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.shards.memory_fit import FreeMemory, participant_memory, shortage
 from orchestrator.config.run_config import ConfigError
 from sharding.config import FrozenType
+from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition, stage_parameters
 
 GIB = 1 << 30
@@ -21,6 +22,10 @@ Group: TypeAlias = Sequence[ParticipantSpec]
 
 class TooLittleMemoryError(ConfigError):
     """A participant would run out of memory. The message says which settings would help."""
+
+
+class RecomputingNeededError(TooLittleMemoryError):
+    """All participants fit if they recompute their activations, which changes no result."""
 
 
 def check_memory(specs: Group, machines: Sequence[str], free: Mapping[str, FreeMemory]) -> None:
@@ -43,11 +48,21 @@ def check_memory(specs: Group, machines: Sequence[str], free: Mapping[str, FreeM
             who = "even the smallest stage needs" if joins and len(group) == 1 else who
             advice = _advice(group, free[machine], joins=joins)
             machine_of = f"{one.name}'s machine" if len(group) == 1 else "their machine"
-            raise TooLittleMemoryError(
+            would_fit = not any(shortage(_recomputing(others), free[name]) for name, others in groups.items())
+            raise (RecomputingNeededError if would_fit else TooLittleMemoryError)(
                 f"Too little memory: {who} {lack.needed / GIB:.1f} GiB on {lack.place} of {machine_of}, which has "
                 f"{lack.free / GIB:.1f} GiB free. {advice} To start nevertheless, set "
                 "local.ignore_memory_estimate=true."
             )
+
+
+def _recomputing(group: Group) -> Group:
+    return [dataclasses.replace(one, local=recomputing(one.local)) for one in group]
+
+
+def recomputing(local: LocalConfig) -> LocalConfig:
+    """Return the settings with which a device recomputes the activations for which it has no room."""
+    return dataclasses.replace(local, activation_checkpointing=local.activation_checkpointing or "auto")
 
 
 def with_memory_shares(specs: Group, machines: Sequence[str]) -> list[ParticipantSpec]:

@@ -20,6 +20,7 @@ from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.cluster.machines import Machine, describe, machines
+from orchestrator.run.cluster.memory_check import RecomputingNeededError
 from orchestrator.run.control.driver_note import DriverNote
 from orchestrator.run.control.run_connection import RunConnection
 from orchestrator.run.elastic.demand import Demand
@@ -113,6 +114,8 @@ class Supervisor:
             return launch(
                 config, report, self.show_phase, self._started, tell, is_supervised=True, avoid=self._growth.avoided
             )
+        except RecomputingNeededError:
+            raise  # the driver launches again
         except (ConfigError, CannotStartError, DiedAtStartError, ray.exceptions.RayError) as error:
             if not config.checkpoint.is_restart:
                 raise

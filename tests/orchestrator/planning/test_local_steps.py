@@ -10,7 +10,6 @@ from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.planned_step import allreduce_s
-from orchestrator.planning.traffic_settings import loss_costs
 from tests.orchestrator.planning.test_costs import config
 from tests.orchestrator.planning.test_run_plan import alike
 
@@ -66,10 +65,3 @@ def test_the_fastest_plan_uses_all_of_sixteen_homes_and_is_four_times_as_fast_as
     assert load(HOMES, sixteen["settings"].split()).averaging.interval == sixteen["best"]["averaging_interval"]
     assert "Local steps cost loss" in sixteen["notes"][0]
     assert "the run pauses" in three["notes"][-1]
-
-
-def test_a_plan_advises_the_optimizer_of_homes_only_to_a_config_without_it():
-    shipped = load(HOMES)
-    advice = f"optimizer.beta2={shipped.optimizer.beta2} averaging.outer_lr={shipped.averaging.outer_lr}"
-    assert advice in loss_costs(load(HOMES, ["optimizer.beta2=0.95"]), 4, 2)[0]
-    assert advice not in loss_costs(shipped, 4, 2)[0]

@@ -125,7 +125,9 @@ def test_transform_costs_only_the_stages_at_its_boundary_more_sums_and_fewer_byt
 def test_the_plan_of_an_open_run_starts_only_the_founders(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     people = tmp_path / "people.yaml"
     people.write_text("- {name: home, count: 12, tokens_per_s: 100, up_mbps: 100}\n")
-    found = json.loads(plan(capsys, "layout.reserved_stages=[-1]", "--participants", str(people), "--json"))
+    found = json.loads(
+        plan(capsys, "layout.reserved_stages=[-1]", "layout.holders=0", "--participants", str(people), "--json")
+    )
     best = found["best"]
     [reserved] = found["founders"]["reserved"]
     assert (reserved["stage"], reserved["machines"]) == (best["stages"] - 1, best["replicas_per_stage"][-1])

@@ -5,12 +5,15 @@ from __future__ import annotations
 import dataclasses
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from actors.interface.spec import ParticipantSpec, step_setup
+from actors.run_events.driver import LaunchedRecomputing
 from actors.shards.memory_fit import FreeMemory, participant_memory, shortage, stage_capacity
 from orchestrator.config.loading import load
+from orchestrator.run import driver
 from orchestrator.run.cluster.machines import Machine, room_for, spread
 from orchestrator.run.cluster.memory_check import GIB, TooLittleMemoryError, check_memory, with_memory_shares
 from orchestrator.run.cluster.shard_resources import choose_resources
@@ -55,6 +58,29 @@ def test_participants_of_one_machine_share_its_memory() -> None:
     assert all(shortage([one], FreeMemory(8 * GIB)) is None for one in group)
     assert "Too little memory: 4 participants need " in refused(group, FreeMemory(8 * GIB))
     check_memory(group, list("abcd"), {name: FreeMemory(8 * GIB) for name in "abcd"})
+
+
+def test_a_run_that_fits_by_recomputing_is_launched_again_with_that(monkeypatch) -> None:
+    settings = ["run_id=memory", "model.preset=350m", "model.vocab_size=256", "layout.stages=1", "layout.replicas=1"]
+    settings += ["train.seq_len=2048", "local.device=cpu"]
+    (recomputes,) = initial_specs(load(None, [*settings, "local.activation_checkpointing=auto"]))
+    needed = participant_memory(recomputes).machine.total
+    launched, told = [], []
+
+    def launch_with(free: int) -> None:
+        def launch(config, *_):
+            launched.append(config.local.activation_checkpointing)
+            check_memory(initial_specs(config), ["here"], {"here": FreeMemory(free)})
+
+        monkeypatch.setattr(driver, "launch", launch)
+        own = SimpleNamespace(_supervisor=None, _started=[], telemetry=SimpleNamespace(report=told.append, phase=None))
+        driver.Driver._launch(own, load(None, settings), None)
+
+    launch_with(needed)
+    assert launched == [False, "auto"] and told == [LaunchedRecomputing()]
+    with pytest.raises(TooLittleMemoryError):
+        launch_with(needed - 1)
+    assert launched[2:] == [False]
 
 
 def test_a_user_can_start_nevertheless() -> None:

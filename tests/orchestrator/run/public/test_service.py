@@ -180,7 +180,13 @@ def test_a_run_without_reserved_stages_has_no_public_line(capsys):
 
 def test_a_site_without_the_owners_key_admits_while_the_owners_door_is_closed(tmp_path):
     ports = free_ports(2)
-    settings = [*OPEN, "layout.replicas=1", "model.vocab_size=256", f"mesh.invitation_dir={tmp_path / 'sent'}"]
+    settings = [
+        *OPEN,
+        "layout.replicas=1",
+        "layout.holders=0",
+        "model.vocab_size=256",
+        f"mesh.invitation_dir={tmp_path / 'sent'}",
+    ]
     members = write_invitation(load(None, settings[:-1]), tmp_path / "sent", ["192.0.2.1:7000", "192.0.2.2:7000"])
     (tmp_path / "sent" / "owner").rename(tmp_path / "owner")
     line = PublicLine.signed(Owner.load(tmp_path / "owner"), "lab", 1, tuple(f"127.0.0.1:{one}" for one in ports))
