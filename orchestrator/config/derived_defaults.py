@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
@@ -22,7 +23,7 @@ LOCAL_STEPS_OUTER_LR = 0.8
 
 def with_derived_defaults(config: RunConfig, given: Collection[str]) -> RunConfig:
     """Return the config with these defaults. `given` has the keys of the settings that the user has set."""
-    for key, value in (_of_open_run(config) | _of_local_steps(config)).items():
+    for key, value in (_of_open_run(config) | _of_local_steps(config) | _of_rounds(config)).items():
         if key not in given:
             section, name = key.split(".")
             changed: dict[str, Any] = {section: replace(getattr(config, section), **{name: value})}
@@ -54,3 +55,10 @@ def _of_local_steps(config: RunConfig) -> dict[str, object]:
     if not traits(config.optimizer).is_adaptive:
         return {}
     return {"optimizer.beta2": LOCAL_STEPS_BETA2, "averaging.outer_lr": LOCAL_STEPS_OUTER_LR}
+
+
+def _of_rounds(config: RunConfig) -> dict[str, object]:
+    """A checkpoint or a validation ends a round, so only multiples of the interval leave all rounds whole."""
+    interval = config.averaging.interval
+    periods = {"checkpoint.interval": config.checkpoint.interval, "train.validate_every": config.train.validate_every}
+    return {key: math.ceil(steps / interval) * interval for key, steps in periods.items() if steps % interval}

@@ -18,7 +18,7 @@ DEFAULTS_VERSION = "defaults_version"
 """The entry that later rosters have."""
 _CHANGED = (
     *("consensus.check_share", "layout.holders", "train.on_stage_lost"),
-    *("averaging.flowing", "averaging.outer_lr", "optimizer.beta2"),
+    *("averaging.flowing", "averaging.outer_lr", "optimizer.beta2", "checkpoint.interval", "train.validate_every"),
 )
 _TRANSFORM_WIDTH = 256
 

@@ -16,7 +16,6 @@ from actors.participant.decision_history import DecisionHistory
 from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.cli.main import main
-from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.joining.account import own_account
 from orchestrator.ledger.ledger_file import read_ledger
@@ -29,6 +28,7 @@ from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.run.public.client import DoorClient
 from orchestrator.run.public.files import OwnerFiles
 from orchestrator.run.public.line import PublicLine
+from orchestrator.saved.continued_config import load_for
 from sharding.plan.steering import History
 from tests.orchestrator.public_page.open_run import OpenRun
 from tests.orchestrator.run.public.test_service import opened, status_of
@@ -51,7 +51,7 @@ def lab(tmp_path, monkeypatch):
 
 
 def configured(*settings):
-    return resolve_config(with_absolute_paths(load("open.yaml", settings)))
+    return resolve_config(with_absolute_paths(load_for("simulate", "open.yaml", settings)))
 
 
 def verified_tokens(capsys):

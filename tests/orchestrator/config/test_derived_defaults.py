@@ -5,6 +5,7 @@ import json
 import pytest
 
 from orchestrator.config.loading import as_yaml, from_yaml, load
+from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.invitations import write_invitation
 
@@ -43,6 +44,12 @@ def test_rounds_flow_only_where_they_can(setting):
 def test_local_steps_get_the_values_with_which_they_learn_best(settings, expected):
     config = load(None, settings.split())
     assert (config.optimizer.beta2, config.averaging.outer_lr) == expected
+
+
+def test_checkpoints_and_validations_shorten_no_round_unless_the_user_asks():
+    config = load(None, ["averaging.interval=12", "train.steps=1000", "averaging.growth=0"])
+    assert {len(steps) for steps in list(undisturbed_rounds(config))[:-1]} == {12}
+    assert load(None, ["averaging.interval=12", "checkpoint.interval=50"]).checkpoint.interval == 50
 
 
 def test_sites_with_an_earlier_releases_invitation_keep_its_defaults(tmp_path):

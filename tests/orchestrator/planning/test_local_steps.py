@@ -22,7 +22,7 @@ def test_a_step_has_its_share_of_a_rounded_average():
         return LayoutForecasts(config(*settings), alike(4, up=1e3)).forecast(PAIRS).forecast.averaging_s
 
     assert averaging_s("averaging.interval=8", "train.validate_every=0") == pytest.approx(averaging_s() / 8)
-    assert averaging_s("averaging.interval=8", "train.validate_every=20") == pytest.approx(
+    assert averaging_s("averaging.interval=8", "train.validate_every=20", "checkpoint.interval=1000") == pytest.approx(
         averaging_s() * 3 / 20, rel=0.01
     )
     wide = "model.hidden_size=128"

@@ -25,7 +25,7 @@ OPEN = [
     *("layout.reserved_stages=[-1]", "layout.holders=2", "layout.replicas=1", "mesh.profile=wan", "codec.ratio=16"),
     *("averaging.flowing=true", "averaging.interval=16", "averaging.bits=4", "optimizer.name=muon"),
     *("train.num_microbatches=256", "train.microbatch_size=1", "train.seq_len=1024", "train.steps=20000"),
-    *("train.validate_every=0", "consensus.check_share=0"),
+    *("train.validate_every=0", "consensus.check_share=0", "checkpoint.interval=1000000000"),
 ]
 HOME = PlannedParticipant("home", 100e12, 24 * 2**30, HomeConnection.of_mbps(20, 200, 25), on_gpu=True)
 LAYOUT = RunLayout((8, 8, 8), (tuple(range(3, 11)), tuple(range(11, 19)), (0, 1, 2)), 1, 256)
