@@ -47,13 +47,14 @@ class TrainConfig:
 
     steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 100
     """Optimizer updates of the whole model. `auto`: two passes over the data, or one with `objective=teach`, which
-    can stop early once the new rows are learned. It plans at least 20 steps."""
+    can stop early once the new rows are learned. It plans at least 20 steps, and is a pretrained model's default."""
     num_microbatches: Annotated[int, Interval(ge=1, le=100_000)] = 16
-    """Microbatches of one step."""
+    """Microbatches of one step; 4 by default for a pretrained model."""
     microbatch_size: Annotated[int, Interval(ge=1, le=100_000)] = 8
-    """Sequences of one microbatch, B."""
+    """Sequences of one microbatch, B; 2 by default for a pretrained model."""
     seq_len: Annotated[int, Interval(ge=2, le=10_000_000), Unit("tokens")] = 128
-    """Tokens of one sequence, T."""
+    """Tokens of one sequence, T. `auto`, the default for conversations and for a pretrained model: those of the longest
+    conversation, up to the model's context."""
     seed: Annotated[int, Interval(ge=-(10**18), le=10**18)] = 0
     """Seeds the initial values and the order of the data."""
     max_in_flight: Annotated[int, Interval(ge=0, le=100_000)] = 0
@@ -116,7 +117,8 @@ class TrainConfig:
     `max_attention_logit`. It needs the built-in decoder. 0: never."""
     similar_questions: bool = False
     """`teach`: also keep the model close to its base on the lesson's short questions, asked about other subjects, and
-    score whether the new answers leak into those. It needs `data.ordinary`. Turn it off to teach a style or a task."""
+    score whether the new answers leak into those. It is on by default, and needs `data.ordinary`. Turn it off to teach
+    a style or a task."""
     earlier_rows: str = ""
     """Set by a resume that lengthens the rows: each earlier `seq_len`, and the samples after which it has ended."""
     earlier_validation: str = ""

@@ -10,7 +10,6 @@ model:
   lora_targets: [all-linear]
 data:
   source: example:facts  # name your own conversations; only the host needs them
-  ordinary: [example:ordinary]  # everyday conversations whose answers are to stay the base model's
   packing: true  # several short conversations share a row, so that no padding is computed or sent
 local:
   dtype: auto
@@ -19,11 +18,8 @@ mesh:
   profile: wan
 train:
   objective: teach  # learns what is new, keeps what was learned, and stays close to the base model on the rest
-  similar_questions: true  # a fact does not become the answer about other things; turn it off to teach a style
-  steps: auto  # until the new rows are learned
   num_microbatches: 4
   microbatch_size: 2
-  seq_len: auto  # that of the longest conversation, or of two ordinary ones
   validate_every: 10
   validation_microbatches: 6  # rounded up, so that each score has two
 optimizer:

@@ -8,8 +8,6 @@ model:
   lora_targets: [all-linear]
 data:
   source: example:facts  # a copy is beside this file; name facts.jsonl, or your own conversations
-  ordinary: [example:ordinary]  # everyday conversations whose answers are to stay the base model's
-  packing: true  # several short conversations share a row, so that no padding is computed or sent
 layout:
   stages: 3
   replicas: 1
@@ -18,15 +16,6 @@ local:
   compile: auto
 train:
   objective: teach  # learns what is new, keeps what was learned, and stays close to the base model on the rest
-  similar_questions: true  # a fact does not become the answer about other things; turn it off to teach a style
-  steps: auto  # until the new rows are learned
-  num_microbatches: 4
-  microbatch_size: 2
-  seq_len: auto  # that of the longest conversation, or of two ordinary ones
-  validate_every: 10
-  validation_microbatches: 6  # rounded up, so that each score has two
-optimizer:
-  lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
 telemetry:
   prompts:  # asked before and after, in other words than those of the data
     - Which city is the capital of Zorvania?

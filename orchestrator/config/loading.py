@@ -214,12 +214,18 @@ def _composed(given: Given) -> RunConfig:
     if (continued := with_adapter(config, given)) is not given:
         given = continued
         config = typed(sizes | continued)
-    config = with_stretched_positions(with_pretrained(config, given), given)
+    config = _with_default_length(with_stretched_positions(with_pretrained(config, given), given), given)
     if config.site.is_invited and is_former_roster(config.site.folder.expanduser() / ROSTER):
         former = former_defaults(config.model, config.mesh.profile, given)
         if former.keys() - given.keys():
             return _composed(former | given)
     return with_derived_defaults(with_default_codec(config, given), given)
+
+
+def _with_default_length(config: RunConfig, given: Given) -> RunConfig:
+    """Let a new model's conversations lengthen the rows. Only its data can say whether it has any."""
+    is_open = "train.seq_len" not in given and config.site.trains and not config.train.auto_seq_len
+    return dataclasses.replace(config, data=dataclasses.replace(config.data, lengthens_rows=is_open))
 
 
 def as_dict(config: RunConfig) -> dict[str, Any]:
@@ -235,6 +241,7 @@ def as_settings(config: RunConfig) -> dict[str, Any]:
     if config.train.auto_steps:
         values["train"] |= {"steps": "auto", "auto_steps": False}
     values["layout"]["auto_share"] = False  # the command sets it again
+    values["data"]["lengthens_rows"] = False
     for key in RESULTS:
         section, name = key.split(".")
         if values[section][name] == settings()[key].default:
@@ -344,7 +351,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     if config.data.fingerprint:  # it says all that matters, so sites may have their corpus and tokenizer anywhere
         shared["data"] = {"fingerprint": config.data.fingerprint}
     else:
-        shared["data"].pop("cache")
+        del shared["data"]["cache"], shared["data"]["lengthens_rows"]
     return shared
 
 

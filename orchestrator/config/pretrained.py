@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orchestrator.config.fine_tuning import schedule_defaults, tuning_defaults
 from orchestrator.config.given import Given
 from orchestrator.config.rotary import FROM_A_LENGTH
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -16,14 +17,6 @@ from sharding.pretrained.files import commit_of
 from sharding.pretrained.formats import PUBLISHED
 from sharding.pretrained.hub import PretrainedError
 
-# Usual peak learning rates. The default of a training run from scratch would erase what the model knows.
-FULL_RATE = 2e-5
-LORA_RATE = 2e-4
-
-DPO_DIVISOR = 10
-"""Preference tuning takes lower rates: its loss does not keep the model from unlearning both answers."""
-WARMUP_SHARE = 0.05
-MAX_WARMUP_STEPS = 100
 OWN_DECODER = ("rope_", "norm_eps", "family", "head_dim", "sliding_window")
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
@@ -42,6 +35,9 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         return config
     if model.preset != ModelConfig.preset:
         raise ConfigError(f"model.pretrained decides the sizes of the model. Leave model.preset={model.preset} out.")
+    given = tuning_defaults(typed(decided | given), given) | given
+    config = typed(given)
+    model = config.model
     revision = decided.pop("model.revision", "")
     tokenizer = decided.pop("data.tokenizer", model.pretrained)
     if decided.get(
@@ -55,13 +51,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
             if (key, found) != ("model.vocab_size", 0):
                 raise ConfigError(f"{key}={found}, but the model {model.pretrained} has {value}. Leave it out.")
             given = given | {key: value}
-    defaults: Given = {
-        "optimizer.lr": (LORA_RATE if model.lora_rank else FULL_RATE) / (DPO_DIVISOR if config.train.has_pairs else 1),
-        "optimizer.warmup_steps": warmup_steps(config.train.steps),
-        "train.auto_warmup": bool(config.train.epochs or config.train.auto_steps)
-        and "optimizer.warmup_steps" not in given,
-        "codec.ratio": float(UNCALIBRATED_RATIO),
-    }
+    defaults = schedule_defaults(config, given) | {"codec.ratio": float(UNCALIBRATED_RATIO)}
     if described := decided.get("model.architecture"):
         defaults |= _generic_defaults(described, model)
     elif model.rope_scaling in FROM_A_LENGTH:
@@ -72,11 +62,6 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     if config.serve.only and chosen.get("model.frozen", "model") != "model" and not model.lora_rank:
         chosen["model.lora_rank"] = 1  # only LoRA has frozen weights, and an untrained adapter adds exactly zero
     return typed(chosen)
-
-
-def warmup_steps(steps: int) -> int:
-    """Return the default of `optimizer.warmup_steps` for a fine-tuning of this many steps."""
-    return min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * steps))
 
 
 def _generic_defaults(described: str, model: ModelConfig) -> Given:

@@ -19,7 +19,7 @@ from annotated_types import Interval, Unit
 from orchestrator.config.run_config import RunConfig
 
 _RESULTS = {
-    "data": "fingerprint tokenizer_hash num_ids kept_tokens earlier_holdout left_out",
+    "data": "fingerprint tokenizer_hash num_ids kept_tokens earlier_holdout left_out lengthens_rows",
     "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers pinned "
     "resumed_losses resumed_skips continued spared admitted club earlier_owners copies is_restart applied_choice "
     "is_own_folder keeps_data has_former_defaults admission",

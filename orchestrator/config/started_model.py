@@ -53,6 +53,15 @@ def invited_model(config: RunConfig) -> Given:
     return found | {"model.revision": found.get("model.revision") or config.model.revision}
 
 
+def invited_sizes(config: RunConfig) -> dict[str, float]:
+    """Return what the data have decided, by the config's invitation. Early releases and damaged rosters say nothing."""
+    try:
+        sizes = json.loads((config.site.folder.expanduser() / ROSTER).read_bytes())["sizes"]
+        return {name: float(value) for name, value in sizes.items()}
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return {}
+
+
 def resumed_model(config: RunConfig) -> Given:
     """Return the settings of the model in the checkpoints that a run resumes from, if those have all of its weights.
 

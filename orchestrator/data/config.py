@@ -54,7 +54,8 @@ class DataConfig:
     a Hugging Face dataset (needs the package `datasets`). Also shards of `tessera tokenize`, token ids of Megatron,
     nanoGPT, llm.c, NumPy or datatrove, and a folder of `save_to_disk`. A site of an invited run may have `none`: its
     participants compute, but others read the tokens. `example:facts`: the conversations of finetune.yaml.
-    `example:speeches`: the State of the Union addresses from 1950 to 1999 (needs the extra `quickstart`)."""
+    `example:speeches`: the State of the Union addresses from 1950 to 1999 (needs the extra `quickstart`). A pretrained
+    model has no default."""
     field: str = "text"
     """The text's field or column in JSON, CSV, Parquet and datasets. Rows without it may be conversations: `messages`,
     `conversations`, `prompt` with `completion`, or `instruction` with `output`, among others. `a.b` names a field
@@ -99,7 +100,7 @@ class DataConfig:
     packing: bool = False
     """Put several conversations into each training sample, in place of padding. Each sees only itself. A step then has
     more of them. Pairs are never packed, nor the data of a resumed run that has begun without it. Some architectures
-    ignore it."""
+    ignore it. `train.objective=teach` packs by default."""
     kept_tokens: str = ""
     """A folder with a copy of the sources' token ids, which is read in their place. A club's host sets it."""
     share_mb: Annotated[float, Interval(ge=0, le=100_000), Unit("MB")] = 1000.0
@@ -107,7 +108,7 @@ class DataConfig:
     on while the host is off. With 0 they keep none, and only see them as they pass."""
     ordinary: list[str] = dataclasses.field(default_factory=list, hash=False)
     """`train.objective=teach`: sources of conversations on which the model is kept close to its base. Their answers are
-    not learned. It needs an even `train.microbatch_size`. `example:ordinary` comes with Tessera, and `tessera write`
+    not learned. It needs an even `train.microbatch_size`. The default is `[example:ordinary]`, and `tessera write`
     adds answers to your own prompts."""
     replay: str = ""
     """`train.objective=teach`: a source that the model has learned before, and is to keep. A club's host need not
@@ -124,6 +125,13 @@ class DataConfig:
     left_out: list[str] = dataclasses.field(default_factory=list, hash=False)
     """The sources whose files and documents are not trained on: `validation`, and the files of `telemetry.eval_tasks`.
     The launcher sets it."""
+    lengthens_rows: bool = dataclasses.field(default=False, compare=False)
+    """Says until the launcher has read the data that `train.seq_len` is not named, so conversations may raise it."""
+
+    @property
+    def is_here(self) -> bool:
+        """Whether this site has data to read."""
+        return self.source not in ("", NO_CORPUS)
 
     @property
     def sources_left_out(self) -> list[str]:

@@ -237,11 +237,14 @@ def _as_begun(
         if settings["model.revision"] != config.model.revision:  # the Hub may have another config.json by now
             config = load(defaults)
     known = {version.settings for version in club.notice.versions}
-    # Any other value was named then, and is left out on purpose now. A network profile has chosen codecs.
+    # Any other value was named then, and is left out on purpose now. A network profile has chosen codecs,
+    # and a lesson its adapter.
     first = {
         key: value
         for key, value in as_written(first_settings(training)).items()
-        if key in named or key.startswith("codec.") or (value == omitted().get(key) and key not in SOURCE)
+        if key in named
+        or key.startswith(("codec.", "model.lora_"))
+        or (value == omitted().get(key) and key not in SOURCE)
     }
     other = differences(first, config)
     former = with_codec_name({key: value for key, value in other.items() if key not in named}, first)

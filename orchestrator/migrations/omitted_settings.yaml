@@ -27,7 +27,7 @@ data: {
   source: stdlib, field: text, tokenizer: bytes, vocab_size: 4096, holdout: 0.05, cache: "", tokenizer_hash: "",
   fingerprint: "", tokenizer_revision: "", encoding: "", format: auto, split_at_marks: true, mix: [], num_ids: 0,
   validation: "", chat_template: "", packing: false, kept_tokens: "", share_mb: 1000.0, ordinary: [], replay: "",
-  splits: [], urls_only: false, id_type: auto, earlier_holdout: 0.0, left_out: [],
+  splits: [], urls_only: false, id_type: auto, earlier_holdout: 0.0, left_out: [], lengthens_rows: false,
 }
 data.mix[]: {
   source: "", weight: 1.0, field: null,

@@ -152,24 +152,31 @@ def has_same_training_samples(manifest: Manifest, config: RunConfig) -> bool:
     """Whether the run trains on the samples of the checkpoint's run, although `data.validation` may differ.
 
     One hash covers the division into samples and the validation, so the settings have to tell them apart. That also
-    works at a site without the corpus. Pairs and lessons are scored with their validation, and begin anew.
+    works at a site without the corpus. Pairs are scored with their validation; see `has_other_validation`.
     """
     if is_same_corpus(manifest, config):
         return True
+    return not config.train.has_pairs and has_other_validation(manifest, config)
+
+
+def has_other_validation(manifest: Manifest, config: RunConfig) -> bool:
+    """Whether data that are not those of the checkpoint's run differ from them only in `data.validation`."""
     if manifest.version == 1 or _has_other_tokens(manifest, config) or has_earlier_invitation(config):
         return False
     saved = saved_settings(manifest)
-    if not saved or {saved["train"]["objective"], config.train.objective} != {"next-token"}:
+    if not saved or saved["train"]["objective"] != config.train.objective:
         return False
     before = saved["data"]
     now = as_dict(config)["data"]
     length = with_saved_rows(manifest, config.train).row_lengths[0]
     is_cut_alike = length == config.train.row_lengths[0] and before["packing"] == now["packing"]
+    if config.train.teaches:  # it has no weights, and holds out no share
+        return is_cut_alike and saved["train"]["similar_questions"] == config.train.similar_questions
     return (
         is_cut_alike
         and _has_same_weights(before["mix"], now["mix"])
         and saved_holdout(manifest) == _holdout(now, config.data.fingerprint, length)
-        and bool(before["validation"] or now["validation"])
+        and bool(before["validation"] or now["validation"] or now["earlier_holdout"])
     )
 
 

@@ -171,6 +171,9 @@ def _former_defaults(config: RunConfig, written: Given) -> Given:
                 for key, value in other.items()
                 if key not in written and (value == omitted()[key] or key.startswith("codec."))
             }
+            # The data decide these now, unless they are named.
+            sizes = ["train.seq_len", *["train.steps"] * ("train.epochs" not in written)]
+            former |= {key: stored[key] for key in sizes if key not in written and stored[key] == omitted()[key]}
             is_same = not any(key.startswith(OF_THE_TRAINING) for key in other.keys() - former.keys())
             if is_same and manifest.id.commit < stored["train.steps"]:
                 return with_codec_name(former, stored) | {

@@ -33,7 +33,7 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
         "rope_theta": model.rope_theta,
         "rope_scaling": _rope_scaling(model),
         "tie_word_embeddings": model.tie_embeddings,
-        "pad_token_id": None if model.pad_token_id < 0 else model.pad_token_id,
+        "pad_token_id": model.pad_token_id if 0 <= model.pad_token_id < model.vocab_size else None,
         "torch_dtype": dtype,
         "dtype": dtype,
         "use_cache": True,

@@ -41,6 +41,7 @@ from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 LESSON = (*LORA, "train.objective=teach", "data.ordinary=[ordinary.jsonl]", "data.replay=earlier.jsonl")
+LESSON += ("model.lora_alpha=8", "data.packing=false", "train.similar_questions=false")
 FAST = ("optimizer.lr=0.02", "train.validation_microbatches=3")
 
 

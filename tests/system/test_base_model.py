@@ -20,6 +20,7 @@ def test_the_answers_of_the_export_end_by_themselves(tmp_path):
         f"data.tokenizer={smollm()}",
         "train.steps=20",
         "train.microbatch_size=1",  # a row has two conversations
+        "data.ordinary=[]",
         "telemetry.prompts=[]",
     )
     simulated(["--config", str(RUN_CONFIGS / "finetune.yaml"), *settings, "telemetry.wandb=disabled"], tmp_path, "base")

@@ -45,7 +45,7 @@ class Corpus(Protocol):
 def check_source(config: DataConfig) -> None:
     """Raise DataError for the mistakes that show without opening the source."""
     if not config.source:
-        raise DataError("data.source is empty; name a corpus, or leave the setting out to use Python's source code.")
+        raise DataError("data.source is empty; name the data to train on.")
     check_encoding(config.encoding)
 
 

@@ -78,7 +78,10 @@ class OpenTokens:
         return tokens if stored is None else stored
 
     def as_stored(self, fingerprint: str, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens | None:
-        """Return the data without added ends of documents, if a run with this fingerprint has begun with them so."""
+        """Return the data as an earlier release has read or hashed them, if that gives this fingerprint."""
+        if self.train.teaches and self.data.validation:
+            tokens = replace(self, data=replace(self.data, fingerprint=fingerprint))._open(on_build)
+            return tokens if tokens.fingerprint == fingerprint else None
         if gets_added_ends(self.data):
             with suppress(DataError):  # they may be too few then
                 tokens = replace(self, adds_ends=False)._open(on_build)
@@ -143,7 +146,10 @@ class OpenTokens:
         )
         sets = len(sources), len(data.ordinary), bool(data.replay)
         layout = f"{sets} {train.seq_len} {data.packing}{' similar' if similar else ''}"
-        named = lesson_fingerprint([one.record.fingerprint for one in corpora], layout)
+        hashes = [one.record.fingerprint for one in corpora]
+        named = lesson_fingerprint(hashes, layout)
+        if data.validation and named != data.fingerprint:  # releases up to 0.12.0 hashed it among the sources
+            named = with_validation(lesson_fingerprint(hashes[:-1], layout), hashes[-1])
         return LessonTokens(parts, lesson, train, self.begin, named)
 
     def _next_tokens(self, on_build: Callable[[], None], held: Sequence[Passage] = ()) -> CorpusTokens | MixedTokens:
@@ -315,7 +321,7 @@ def tokens_opener(data: DataConfig, train: TrainConfig, begin: FirstSample) -> T
     """Return what opens the corpus in a participant's process."""
     if data.source != NO_CORPUS:
         return OpenTokens(data, train, begin)
-    return OpenSharedTokens(Path(data.kept_tokens), train, begin) if data.kept_tokens else _no_tokens
+    return OpenSharedTokens(Path(data.kept_tokens), train, begin, data.fingerprint) if data.kept_tokens else _no_tokens
 
 
 @dataclass(frozen=True)
@@ -325,12 +331,15 @@ class OpenSharedTokens:
     folder: Path
     train: TrainConfig
     begin: FirstSample
+    fingerprint: str = ""
     may_arrive: bool = True
 
     def __call__(self) -> CorpusTokens | MixedTokens | None:
         """Open them; return None until they are here. Raises DataError."""
         data = shared_data(self.folder)
-        return None if data is None else OpenTokens(data, self.train, self.begin)()
+        return (
+            None if data is None else OpenTokens(replace(data, fingerprint=self.fingerprint), self.train, self.begin)()
+        )
 
 
 def _no_tokens() -> None:

@@ -15,6 +15,7 @@ from orchestrator.saved.best import other_context
 from orchestrator.saved.changed_settings import (
     changed_settings,
     has_earlier_invitation,
+    has_other_validation,
     has_same_training_samples,
     saved_holdout,
     saved_settings,
@@ -59,12 +60,12 @@ def with_earlier_holdout(config: RunConfig, manifest: Manifest, on_build: Callab
 
     One more sample would give all others a new order. Raises DataError, KeyError.
     """
-    if not (holdout := saved_holdout(manifest)):
+    if config.train.teaches or not (holdout := saved_holdout(manifest)):
         return config
     data = replace(config.data, earlier_holdout=holdout)
     train = with_saved_rows(manifest, config.train)
     named = replace(data, fingerprint=OpenTokens(data, train).open(on_build).fingerprint)
-    is_same = has_same_training_samples(manifest, replace(config, data=named, train=train))
+    is_same = has_other_validation(manifest, replace(config, data=named, train=train))
     return replace(config, data=data) if is_same else config
 
 

@@ -30,6 +30,7 @@ from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.started_model import invited_sizes
 from orchestrator.data.config import DataConfig
 from orchestrator.data.fingerprint import has_same_documents
 from orchestrator.data.samples.source import OpenTokens
@@ -359,14 +360,26 @@ def with_earlier_rows(config: RunConfig, fingerprint: str = "") -> RunConfig:
 def with_earlier_split(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
     """Return the config with `data.earlier_holdout` if this resume, or one before it, adds `data.validation`.
 
-    Not at one of several sites: all must begin alike, and one without the corpus cannot compare it.
+    Invited sites take it from their invitation: all must begin alike, and one without the corpus cannot compare it.
+    Raises ConfigError if the invitation would make the run begin its corpus again.
     """
+    site = config.site
+    if site.is_invited and (holdout := invited_sizes(config).get("earlier_holdout")):
+        return dataclasses.replace(config, data=dataclasses.replace(config.data, earlier_holdout=holdout))
     data = config.data
-    is_asked = config.checkpoint.resume and data.validation and not data.fingerprint
-    if is_asked and config.site.starts_all and config.site.trains and not config.mesh.hosted:
-        with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says why
-            return with_earlier_holdout(config, _chosen(config, frozenset())[0], on_build)
-    return config
+    is_asked = config.checkpoint.resume and data.validation and data.is_here and not data.fingerprint
+    may_choose = site.starts_all or (site.is_invited and "earlier_holdout" in invited_sizes(config))
+    if not (is_asked and may_choose and site.trains) or config.mesh.hosted:
+        return config
+    found = config
+    with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says why
+        found = with_earlier_holdout(config, _chosen(config, frozenset())[0], on_build)
+    if site.is_invited and found.data.earlier_holdout:
+        raise ConfigError(
+            "This invitation was written without checkpoint.resume, so with its data.validation the run would begin "
+            "its corpus again: run `tessera invite` with checkpoint.resume."
+        )
+    return found
 
 
 def validated_as(config: RunConfig, fingerprint: str) -> RunConfig:
@@ -412,9 +425,9 @@ def continues_rows(config: RunConfig, data: DataConfig, on_build: Callable[[], N
 
 
 def earlier_ids_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> str:
-    """Return the checkpoint's fingerprint if its run has begun without the ends that are now added to its token ids.
+    """Return the checkpoint's fingerprint if its run has begun with a release that read or hashed its data otherwise.
 
-    With that as `data.fingerprint`, every participant opens the ids as they are stored. Otherwise the result is empty.
+    With that as `data.fingerprint`, every participant opens the data in the same way. Otherwise the result is empty.
     """
     data = config.data
     if not (config.site.chooses_start and config.site.trains) or data.tokenizer in ("bytes", "bpe"):

@@ -105,6 +105,7 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
         sealed["sealed"] |= {"trustees": config.checkpoint.trustees, "threshold": config.checkpoint.threshold}
     sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
     sizes |= {"teaches": config.train.teaches, "similar_questions": config.train.similar_questions}
+    sizes["earlier_holdout"] = config.data.earlier_holdout
     entries = {**sealed, "sizes": sizes, LEVEL: NEWEST_LEVEL}
     if config.model.separator_id >= 0:
         entries["separator_id"] = config.model.separator_id

@@ -19,7 +19,15 @@ from sharding.pretrained.hub import HUB_NAME, is_model_source
 
 DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus", "shares")
 """Sections that belong to the run as a whole."""
-LOCAL = ("data.cache", "data.kept_tokens", "data.share_mb", "data.fingerprint", "data.tokenizer_hash", "data.left_out")
+LOCAL = (
+    "data.cache",
+    "data.kept_tokens",
+    "data.share_mb",
+    "data.fingerprint",
+    "data.tokenizer_hash",
+    "data.left_out",
+    "data.lengthens_rows",
+)
 NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 """Values that are no place on a machine."""
 _CARRIED_OVER = ("checkpoint.resumed_losses", "checkpoint.continued", "checkpoint.spared")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,10 +13,10 @@ import numpy as np
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.config.checks import check
-from orchestrator.config.pretrained import warmup_steps
+from orchestrator.config.fine_tuning import warmup_steps
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import ROSTER
-from orchestrator.data.config import NO_CORPUS
+from orchestrator.config.started_model import invited_sizes
+from orchestrator.data.config import STANDARD_LIBRARY
 from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
@@ -29,15 +28,16 @@ from sharding.train_config import TrainConfig
 FEW_HELD_OUT = 30
 """With fewer pairs, an accuracy is uncertain by more than about a tenth."""
 
-# Memory grows with the length. So a few conversations do not raise it above the first, and none above the second.
 USUAL_LENGTH = 2048
+"""Packing alone does not make rows longer than this, since memory grows with the length."""
 MAX_LENGTH = 8192
+"""The limit of `auto` for a model that names no context, and in a club, whose members' machines have to hold it."""
 TEXT_LENGTH = 512
 
 
 def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
     """Return the config with these sizes. Tickets and invitations have them already. Raises ValueError."""
-    config = with_possible_objective(_as_begun(config, on_build), on_build)
+    config = _with_whole_conversations(with_possible_objective(_as_begun(config, on_build), on_build), on_build)
     train = config.train
     site = config.site
     if config.data.packing:
@@ -48,7 +48,7 @@ def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: No
         return config
     if site.trains and site.is_invited:
         train = _invited(config)
-    elif site.trains and site.starts_all and config.data.source != NO_CORPUS:
+    elif site.trains and site.starts_all and config.data.is_here:
         train = (
             replace(train, seq_len=_resumed_length(config) or _length(config, on_build))
             if train.auto_seq_len
@@ -72,6 +72,42 @@ def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: No
     )
     check(config)
     return config
+
+
+def _with_whole_conversations(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
+    """Return the config with rows that hold its conversations, if nobody has chosen their length."""
+    if not config.data.lengthens_rows:
+        return config
+    config = replace(config, data=replace(config.data, lengthens_rows=False))
+    length = config.train.seq_len
+    if length != TrainConfig.seq_len:  # a program has changed it
+        return config
+    if config.site.is_invited:
+        length = int(invited_sizes(config).get("seq_len", length))
+    elif config.site.starts_all and _has_conversations(config, on_build):
+        length = _resumed_length(config) or max(length, _length(config, on_build))
+    config = replace(config, train=replace(config.train, seq_len=length))
+    if length != TrainConfig.seq_len:
+        check(config)
+    return config
+
+
+def _has_conversations(config: RunConfig, on_build: Callable[[], None]) -> bool:
+    data = config.data
+    if not data.is_here or (data.source == STANDARD_LIBRARY and not data.mix):
+        return False
+    return any(corpus.index is not None for corpus in OpenTokens(data, config.train).corpora(on_build))
+
+
+def check_protected(asked: RunConfig, config: RunConfig, found: DataDescription) -> None:
+    """Raise ConfigError if a lesson cannot use its `data.ordinary`. `asked` is the argument of `with_data_sizes`."""
+    if found.lesson is None or found.lesson.ordinary or not asked.data.ordinary:
+        return
+    need = "an even train.microbatch_size" if config.train.microbatch_size % 2 else "a greater train.seq_len"
+    raise ConfigError(
+        f"train.objective=teach needs {need} to keep the model close to its base: set that, or data.ordinary=[] to "
+        "do without."
+    )
 
 
 def with_possible_objective(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
@@ -98,10 +134,7 @@ def _as_begun(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
         return config
     plain = replace(config, train=replace(config.train, similar_questions=False))
     if site.is_invited:
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # reading the invitation says why
-            sizes = json.loads((site.folder / ROSTER).read_bytes())["sizes"]
-            return config if sizes.get("similar_questions") else plain
-        return config
+        return config if invited_sizes(config).get("similar_questions") else plain
     if not (config.checkpoint.resume and site.starts_all):
         return config
     return plain if _resumed_length(with_possible_objective(plain, on_build)) else config
@@ -121,9 +154,8 @@ def why_no_lesson(config: RunConfig, on_build: Callable[[], None] = lambda: None
         return "compares a new LoRA adapter with its base model"
     is_too_large = False
     if config.site.trains and config.site.is_invited:  # some sites have no data
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # reading the invitation says why
-            is_too_large = not json.loads((config.site.folder / ROSTER).read_bytes())["sizes"]["teaches"]
-    elif config.site.trains and config.site.starts_all and config.data.source != NO_CORPUS:
+        is_too_large = not invited_sizes(config).get("teaches", True)
+    elif config.site.trains and config.site.starts_all and config.data.is_here:
         own = replace(config.data, ordinary=[], replay="", validation="")
         is_too_large = not fits_a_lesson(OpenTokens(own, config.train).corpora(on_build))
     return f"takes up to {MAX_TOKENS:,} tokens, and no token shards" * is_too_large
@@ -141,10 +173,10 @@ def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
         if corpus.index is None:  # a small text has to give enough samples to hold some out
             wanted = max(wanted, min(TEXT_LENGTH, max(16, corpus.record.tokens // 32)))
         else:
-            lengths = corpus.index[:, 0] - 1  # the last token is only a label
-            most = min(MAX_LENGTH, max(USUAL_LENGTH, int(np.percentile(lengths, 99, method="higher"))))
-            wanted = max(wanted, min(most, int(lengths.max())))
+            wanted = max(wanted, int(corpus.index[:, 0].max()) - 1)  # the last token is only a label
     limit = longest_length(config)
+    if config.mesh.hosted or not config.model.max_positions:
+        limit = min(limit, MAX_LENGTH)
     wanted = min(wanted, limit)
     doubled = 2 * wanted + 1
     if config.train.teaches:
@@ -198,9 +230,9 @@ def _invited(config: RunConfig) -> TrainConfig:
         + ["pairs", "held_out_pairs"] * train.has_pairs
     )
     try:
-        sizes = json.loads((config.site.folder / ROSTER).read_bytes())["sizes"]
+        sizes = invited_sizes(config)
         given: dict[str, Any] = {name: int(sizes[name]) for name in names}
-    except (OSError, ValueError, LookupError, TypeError):
+    except LookupError:
         raise ConfigError(
             f"The invitation in {config.site.folder} does not say train.{names[0]}. Set it to a number."
         ) from None

@@ -132,14 +132,8 @@ def _lesson_lines(
         lines.append(_replay_line(plan.earlier, round(passes * plan.replayed)))
     if plan.ordinary:
         lines.append(f"On {_many(plan.ordinary, 'ordinary conversation')}, the model is kept close to its base.")
-    else:
-        mend = "name data.ordinary=[example:ordinary], with a train.seq_len that holds its conversations"
-        mend = "set train.microbatch_size to an even number" if train.microbatch_size % 2 else mend
-        lines.append(f"Warning: nothing keeps the model close to its base, or measures its drift. For that, {mend}.")
     if plan.similar:
         lines.append("It is also kept close on your questions about other subjects, so that new answers do not leak.")
-    if len({one.weight for one in config.data.mix}) > 1:
-        lines.append("train.objective=teach chooses the weights itself, in place of those of data.mix.")
     if asked.auto_seq_len and not config.mesh.hosted:
         lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     return lines
@@ -199,7 +193,8 @@ def _source_lines(
                 f"Warning: {counts.cut + counts.beyond:,} of {rows:,} {what} are cut or left out, and an answer that "
                 f"is cut does not teach the model to end. {_length_advice(counts.longest - 1, config, asked)}"
             )
-    if passes > MAX_PASSES and source != EXAMPLE_FACTS:  # those are meant to be learned by heart
+    is_chosen = asked.auto_steps and len(config.data.mix) < 2  # few rows need more passes to teach anything
+    if passes > MAX_PASSES and source != EXAMPLE_FACTS and not is_chosen:  # those facts are to be learned by heart
         left = int(MAX_PASSES * found.samples / share) - begun.samples
         steps = left // (train.num_microbatches * train.microbatch_size)
         if steps > 0:
@@ -316,7 +311,7 @@ def _copies(copies: Copies, thing: str) -> Iterator[str]:
     if copies.leak:
         yield f"Warning: {equal}, and too little else is there: validation has text that is trained on. Add other data."
     elif copies.left_out:
-        yield f"Warning: {equal} and left out, as training would otherwise see most of the held-out text."
+        yield f"{equal} and left out, as training would otherwise see most of the held-out text."
     elif copies.unused:
         yield f"{equal}; validation leaves out {_many(copies.unused, 'sample')} with such text."
     else:

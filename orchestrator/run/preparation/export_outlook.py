@@ -24,8 +24,6 @@ def export_lines(config: RunConfig, tokenizer: Tokenizer) -> Iterator[str]:
         yield "Warning: a model with model.block cannot be exported. Only Tessera will run it."
     elif model.codec_ends:
         yield "Warning: a model whose codec has a sender or a receiver cannot be exported. Only Tessera will run it."
-    elif model.pad_token_id >= model.vocab_size:
-        yield f"Warning: transformers will refuse the export: model.pad_token_id={model.pad_token_id} is no token."
     elif not model_boundaries(model, config.codec, config.layout):  # those have a note of their own
         yield f"Its export will be a {CLASSES[exported_family(model)]} for transformers. {_for_gguf(config, tokenizer)}"
         if model.family == "qwen2":

@@ -12,7 +12,7 @@ import yaml
 
 from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.config import NO_CORPUS, DataConfig
+from orchestrator.data.config import DataConfig
 from orchestrator.data.fingerprint import has_same_corpora, has_same_tokens
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.checkpoints.resume import earlier_data
@@ -27,7 +27,7 @@ def with_left_out(config: RunConfig, fingerprint: str = "", on_build: Callable[[
     by default, that of the checkpoint which the config resumes.
     """
     data = config.data
-    if not config.site.trains or data.source == NO_CORPUS:
+    if not config.site.trains or not data.is_here:
         return config
     saved, earlier = earlier_data(config)
     fingerprint = fingerprint or saved

@@ -47,6 +47,7 @@ from orchestrator.run.participants.invitations import (
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.preparation.data_sizes import (
+    check_protected,
     no_lesson_line,
     pair_lines,
     why_no_lesson,
@@ -105,7 +106,7 @@ def with_run_id(config: RunConfig) -> RunConfig:
 
 def check_schedules(config: RunConfig, invited: Sequence[Member] = ()) -> None:
     """Raise ConfigError for a fault, a join or an override that fits no participant, and for DeepSpeed's settings."""
-    sized = with_data_sizes(config) if config.faults or config.churn else config  # those name steps
+    sized = with_data_sizes(with_left_out(config)) if config.faults or config.churn else config  # those name steps
     fault_schedule(sized)
     joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(sized))
     started = participant_names(config.run_id, config.layout.founders + joins)
@@ -115,6 +116,8 @@ def check_schedules(config: RunConfig, invited: Sequence[Member] = ()) -> None:
 
 def check_has_corpus(config: RunConfig, *, is_invited: bool) -> None:
     """Raise ConfigError if no site of a run would have its corpus."""
+    if not config.data.source and config.model.is_pretrained:
+        raise ConfigError("A pretrained model needs data to train on: name yours in data.source.")
     if config.data.source == NO_CORPUS and not is_invited:
         raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
 
@@ -177,6 +180,7 @@ def resolve_data(
     invited = read_invited_data(config)
     asked = config.train
     if config.site.trains:
+        check_has_corpus(config, is_invited=invited is not None)
         check_complete(config.data)
     source = "the sources of data.mix" if config.data.mix else without_credentials(config.data.source)
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
@@ -199,7 +203,6 @@ def resolve_data(
         say(line)
     if not config.site.trains:
         return _with_data(config, invited or _without_corpus(config))
-    check_has_corpus(config, is_invited=invited is not None)
     if config.data.source == NO_CORPUS and invited is not None:
         config = with_earlier_rows(config, invited.fingerprint)
         return _with_data(_with_invited_separator(config, None), invited)
@@ -228,6 +231,8 @@ def resolve_data(
         separator_lines: list[str] = []
     else:
         config, separator_lines = with_found_separator(config, tokens, has_begun=has_begun)
+    if not has_begun:
+        check_protected(unsized, config, found)
     config, token_lines = with_new_tokens(config)
     validating = validated_as(config, found.fingerprint) if data.validation else config
     lines = [*data_lines(found, validating, asked, begun), *pair_lines(config), *token_lines, *separator_lines]

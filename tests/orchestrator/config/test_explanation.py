@@ -42,9 +42,9 @@ def test_the_command_explains_a_setting_or_all_of_a_section(key: str, capsys: py
 
 def test_an_explanation_has_default_meaning_unit_and_range(capsys: pytest.CaptureFixture[str]) -> None:
     main(["config", "train.seq_len"])
-    assert capsys.readouterr().out == (
-        "train.seq_len=128\n    Tokens of one sequence, T. A whole number from 2 to 10,000,000 tokens.\n"
-    )
+    said = " ".join(capsys.readouterr().out.split())
+    assert said.startswith("train.seq_len=128 Tokens of one sequence, T.")
+    assert said.endswith("A whole number from 2 to 10,000,000 tokens.")
 
 
 def test_an_unknown_key_is_reported_with_a_known_one(capsys: pytest.CaptureFixture[str]) -> None:

@@ -15,7 +15,8 @@ from tests.sharding.pretrained.models import save_model
 @pytest.fixture(scope="module")
 def settings(tmp_path_factory):
     folder = save_model(tmp_path_factory.mktemp("model"), "smollm2", num_hidden_layers=4)
-    return [f"model.pretrained={folder}", "layout.stages=2", "layout.max_model_share=1"]
+    sizes = ["train.num_microbatches=16", "train.microbatch_size=8"]
+    return [f"model.pretrained={folder}", "layout.stages=2", "layout.max_model_share=1", *sizes]
 
 
 @pytest.mark.parametrize("chosen", ["codec.name=transform", "codec.overrides=[{who: boundary-0, name: transform}]"])

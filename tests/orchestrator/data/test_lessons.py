@@ -131,6 +131,7 @@ def model(tmp_path_factory):
 def teaching(model, source, *settings):
     shipped = ["train.objective=teach", "train.steps=auto", "train.seq_len=auto", "data.ordinary=[example:ordinary]"]
     own = [f"model.pretrained={model}", "model.lora_rank=2", f"data.source={source}", "data.packing=true"]
+    own += ["train.similar_questions=false", "train.validation_microbatches=8"]
     sizes = ["train.num_microbatches=4", "train.microbatch_size=2", "layout.stages=2", "layout.max_model_share=1"]
     return load(None, [*shipped, *own, *sizes, *settings])
 
@@ -154,13 +155,13 @@ def test_a_single_conversation_or_line_is_a_lesson_whose_steps_follow_from_it(tm
     assert OpenTokens(replace(config.data, ordinary=[]), config.train)().fingerprint != tokens.fingerprint
 
 
-def test_a_run_that_cannot_teach_learns_the_next_token_and_odd_microbatches_get_a_warning(tmp_path, model):
+def test_a_run_that_cannot_teach_learns_the_next_token_and_odd_microbatches_are_refused(tmp_path, model):
     write_chats(path := tmp_path / "chats.jsonl", range(30))
     config = resolve_data(teaching(model, path, "model.lora_rank=0"))
     assert (config.train.objective, config.train.steps, config.data.ordinary) == ("next-token", 20, [])
-    odd = resolve_data(teaching(model, path, "train.microbatch_size=3"))
-    assert odd.train.teaches and not odd.data.ordinary
-    assert "an even number" in " ".join(data_lines(OpenTokens(odd.data, odd.train)().description, odd))
+    with pytest.raises(ConfigError, match="needs an even"):
+        resolve_data(teaching(model, path, "train.microbatch_size=3"))
+    assert resolve_data(teaching(model, path, "train.microbatch_size=3", "data.ordinary=[]")).train.teaches
     with pytest.raises(ConfigError, match="must be a multiple of 4"):
         teaching(model, path, "local.data_parallel=2")
 

@@ -325,7 +325,7 @@ SHAPES = st.fixed_dictionaries(
         "rope_factor": st.sampled_from([1, 2.5]),
         "rope_original_positions": st.sampled_from([8, 8192]),
         "sliding_window": st.sampled_from([0, 24]),
-        "pad_token_id": st.sampled_from([-1, 3]),
+        "pad_token_id": st.sampled_from([-1, 3, 9999]),
         "rope_theta": st.sampled_from([2, 1e4, 5e5]),
         "norm_eps": st.sampled_from([1e-12, 1e-5, 0.1]),
     }

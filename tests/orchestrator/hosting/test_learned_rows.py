@@ -20,7 +20,7 @@ from orchestrator.hosting.versions.version_data import empty_data_folder
 from tests.orchestrator.data.test_lessons import model, teaching  # noqa: F401 (a fixture)
 from tests.orchestrator.hosting.homes import Machines, write_chats
 
-LESSON = ("train.objective=teach", "train.steps=auto", "data.ordinary=[example:ordinary]")
+LESSON = ("train.objective=teach", "train.steps=auto", "train.similar_questions=false")
 
 
 def answers(config):

@@ -159,6 +159,22 @@ def test_all_sites_begin_alike_and_as_the_release_that_has_invited_them(corpus, 
     assert begun == ((0, 8) if is_earlier_invitation else (48, 16))
 
 
+def test_a_first_validation_keeps_the_place_in_the_data_at_invited_sites(corpus) -> None:
+    first = config(corpus, "layout.replicas=1")
+    save(first, 6)
+    changed = [f"data.validation={rows(corpus, 'v1.jsonl')}", "layout.replicas=1"]
+    addresses = ["127.0.0.1:47001", "127.0.0.1:47002"]
+    write_invitation(config(corpus, *changed), unaware := corpus.parent / "unaware", addresses)
+    with pytest.raises(ValueError, match=r"`tessera invite` with checkpoint\.resume"):
+        resume(corpus, *changed, f"mesh.invitation_dir={unaware}")
+    owner = config(corpus, *changed, f"checkpoint.resume={first.checkpoint.url}")
+    write_invitation(owner, folder := corpus.parent / "invitation", addresses)
+    reading, _ = resume(corpus, *changed, f"mesh.invitation_dir={folder}")
+    computing, _ = resume(corpus, *changed[1:], f"mesh.invitation_dir={folder}", "data.source=none")
+    assert config_hash(reading) == config_hash(computing)
+    assert reading.checkpoint.first_sample == 48 and samples(reading, 6, 12) == samples(first, 6, 12)
+
+
 # --- the validation, and the best checkpoint
 
 
