@@ -5,6 +5,7 @@ Several participants may do this, also at the same time: each of them writes a m
 
 from __future__ import annotations
 
+import contextlib
 import io
 import pickle
 from collections.abc import Iterable, Sequence
@@ -23,7 +24,7 @@ from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import SliceLike, TensorSlice, coverage_error
 from checkpoint.kept import is_kept, metadata_file
 from checkpoint.load import load_file, load_index, load_manifest
-from checkpoint.storage.store import Store
+from checkpoint.storage.store import TEMPORARY_PREFIX, Store
 
 
 def finalize_stage(
@@ -109,7 +110,15 @@ def commit(store: Store, manifest: Manifest) -> Manifest:
         raise CheckpointError(
             f"checkpoint {manifest.id.folder} belongs to run {existing.run!r}, not to {manifest.run!r}."
         )
+    _delete_temporary_files(store, manifest.id)
     return existing
+
+
+def _delete_temporary_files(store: Store, id: CheckpointId) -> None:
+    """Delete what killed writers have left. One that is only late tries again, as after any failed write."""
+    if store.is_local:
+        with contextlib.suppress(StoreError):  # the checkpoint is complete nevertheless
+            store.delete(path for path in store.files(id.folder) if f"/{TEMPORARY_PREFIX}" in path)
 
 
 def _existing(store: Store, id: CheckpointId) -> Manifest | None:

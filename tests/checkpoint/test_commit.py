@@ -21,7 +21,7 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part
 from tests.checkpoint.support.json_changes import with_valid_hash
-from tests.checkpoint.support.small_checkpoint import inventory, save, stream, whole
+from tests.checkpoint.support.small_checkpoint import assert_restores, inventory, save, stream, whole
 
 ID = CheckpointId(1, 7)
 
@@ -218,3 +218,13 @@ def test_finalizing_a_stage_of_a_complete_checkpoint_does_not_change_its_file(st
     before = store.put_paths
     assert finalized(store, receipts) == stage
     assert store.put_paths == before
+
+
+def test_what_a_killed_writer_has_left_does_not_stay_in_the_completed_checkpoint(tmp_path: Path) -> None:
+    store = Store.open(str(tmp_path))
+    left = [f"{ID.stage(0)}/.writing-0a1b2c3d-p0000-killed-00000.distcp", f"{ID.folder}/.writing-1-manifest.json"]
+    under_way = f"{CheckpointId(1, 8).stage(0)}/.writing-2-p0000-busy-00000.distcp"
+    for path in (*left, under_way):
+        store.put(path, b"half")
+    assert_restores(store, save(store, ID))
+    assert list(tmp_path.rglob(".writing-*")) == [tmp_path / under_way]
