@@ -275,9 +275,10 @@ def _check_message_size(config: RunConfig) -> None:
     sizes = [boundary_bytes_per_token(codec, model, direction) for codec in boundaries for direction in Direction]
     activation = train.microbatch_size * train.seq_len * max(sizes, default=0)
     if activation > MAX_PAYLOAD:
+        mib = math.ceil(10 * activation / 2**20) / 10  # rounded up, so that it never equals the limit
         rounding = ", or codec.name=quantized" if config.codec == DENSE and activation <= 3 * MAX_PAYLOAD else ""
         raise ConfigError(
-            f"The activation of a microbatch has {activation / 2**20:,.0f} MiB, more than the {MAX_PAYLOAD >> 20} MiB "
+            f"The activation of a microbatch has {mib:,.10g} MiB, more than the {MAX_PAYLOAD >> 20} MiB "
             f"that a message can have: train.microbatch_size={train.microbatch_size} x train.seq_len={train.seq_len} x "
             f"model.hidden_size={model.hidden_size}. Use smaller microbatches, and more of them{rounding}."
         )

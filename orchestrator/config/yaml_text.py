@@ -18,6 +18,8 @@ MAX_BYTES = 4 << 20
 MAX_VALUES = 200_000
 """The most values of a document, with each alias counted as all that it stands for."""
 MAX_DEPTH = 30
+LONG_TEXT = 64 << 10
+"""PyYAML's own parser has the better messages, but takes seconds for a megabyte. Longer texts go to libyaml."""
 _TEXT_TAG = "tag:yaml.org,2002:str"
 
 
@@ -29,6 +31,21 @@ class Unquoted(str):
 
 class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
     """Reads numbers, booleans and dates as text, and refuses a key that is given twice."""
+
+    def __init__(self, text: str | bytes) -> None:
+        super().__init__(text)
+        self._nodes = 0
+        if len(text) > LONG_TEXT:
+            parser = yaml.CSafeLoader(text)
+            self.check_event = parser.check_event
+            self.peek_event = parser.peek_event
+            self.get_event = parser.get_event
+
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        self._nodes += 1
+        if self._nodes > MAX_VALUES:
+            raise ConfigError(f"it has more than {MAX_VALUES:,} values")
+        return super().compose_node(parent, index)
 
     def construct_document(self, node: Any) -> Any:
         pending = [(node, 0)]

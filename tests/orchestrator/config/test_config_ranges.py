@@ -107,6 +107,7 @@ def test_a_part_of_the_samples_is_held_out_but_not_more_than_half(share: float) 
         (["model.num_heads=3"], "model.num_heads = 3 does not divide"),
         # 8 x 32768 x 512 fp32 numbers are 512 MiB.
         (["train.seq_len=32768", "model.hidden_size=512", "codec.name=dense"], "has 512 MiB, more than the 256 MiB"),
+        (["train.microbatch_size=4097", "codec.name=dense"], "has 256.1 MiB, more than the 256 MiB"),
         # Two stages of four layers each: half of eight blocks and an end are more than a half by the head's norm.
         (["layout.stages=2", "layout.max_model_share=0.49"], "With layout.stages=2 one participant would hold 50"),
     ],

@@ -92,8 +92,10 @@ BOMB = "[&a0 [x, x], " + ", ".join(f"&a{n + 1} [{', '.join([f'*a{n}'] * 9)}]" fo
         (f"faults: {BOMB}", "with its aliases"),
         ("local:\n  deepspeed: &a {b: *a}\n", "an alias inside itself"),
         ("#" * (5 << 20), "more than 4 MiB"),
+        ("faults: [" + "1," * 1_990_000 + "{ the parser does not get this far", "more than 200,000 values"),
+        ("# a long file\n" * 5000 + "data: [1, 2\ntrain: {}\n", "line 5002: "),
     ],
-    ids=["backslash", "star", "aliases", "cycle", "size"],
+    ids=["backslash", "star", "aliases", "cycle", "size", "3.8 MiB of numbers", "long"],
 )
 def test_a_file_that_cannot_be_read_names_its_cause(text, cause):
     with pytest.raises(ConfigError, match=cause):
