@@ -19,6 +19,7 @@ from orchestrator.telemetry.report_folders import REBUILT, folder_of_run
 from orchestrator.verification.contributions import Contribution
 from orchestrator.verification.convictions import unproven
 from orchestrator.verification.cuts import ProvenTraining
+from orchestrator.verification.progress import reading_progress
 from orchestrator.verification.proven_run import ProvenRun, follow
 from orchestrator.verification.report_check import differences
 from orchestrator.verification.served_tokens import Served, members_of, served_tokens
@@ -42,22 +43,24 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
     ledger = LedgerParts(folder)
     genesis = ledger.genesis
     genesis.check(_read(Path(owner)) if owner else "")
-    newest = follow(genesis, ledger)
-    training = ProvenTraining(folder, genesis, ledger, newest)
-    run = training.run
-    try:
-        wrong = [run.problem] if run.problem else []
-        if report is not None:
-            wrong += differences(report, genesis, run, training.records(report))
-            wrong += () if run.has_gap else unproven(report, run.convictions)
-        shares = training.contributions()
-        members = members_of(genesis, ledger, newest)
-        served = served_tokens([folder], genesis, members)
-        wrong += served.problems
-    except LedgerError:
-        raise
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise LedgerError(f"{folder / 'report.json'} is not the report of a run: {error!r}") from None
+    with reading_progress(console) as shown:
+        decisions = shown(ledger)
+        newest = follow(genesis, decisions)
+        training = ProvenTraining(folder, genesis, decisions, newest, shown)
+        run = training.run
+        try:
+            wrong = [run.problem] if run.problem else []
+            if report is not None:
+                wrong += differences(report, genesis, run, training.records(report))
+                wrong += () if run.has_gap else unproven(report, run.convictions)
+            shares = training.contributions()
+            members = members_of(genesis, ledger, newest)
+            served = served_tokens([folder], genesis, members)
+            wrong += served.problems
+        except LedgerError:
+            raise
+        except (KeyError, TypeError, ValueError, AttributeError) as error:
+            raise LedgerError(f"{folder / 'report.json'} is not the report of a run: {error!r}") from None
     if as_json:
         proven_owner = fingerprint(genesis.authority) if genesis.is_known else None
         values: dict[str, Any] = {"run_id": genesis.run_id, "owner": proven_owner, "decisions": run.decisions}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
@@ -58,9 +58,17 @@ class ProvenTraining:
         genesis: of its newest run, which the caller has checked.
         decisions: of that run.
         run: what they prove.
+        shown: wraps the decisions of each earlier cut, to show how far they are read.
     """
 
-    def __init__(self, folder: Path, genesis: Genesis, decisions: Iterable[ProvenDecision], run: ProvenRun) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        genesis: Genesis,
+        decisions: Iterable[ProvenDecision],
+        run: ProvenRun,
+        shown: Callable[[Ledger], Iterable[ProvenDecision]] = lambda ledger: ledger,
+    ) -> None:
         self._parts = [_Part(genesis, decisions, run, None)]
         ledgers = {}
         for path in (folder / CUTS).glob("t*") if first_era(genesis.settings) else ():
@@ -69,8 +77,8 @@ class ProvenTraining:
                 ledgers[ledger.genesis.config_hash] = ledger
         for earlier, end in earlier_runs(genesis, [ledger.genesis for ledger in ledgers.values()]):
             earlier.check(earlier.authority)  # `earlier_runs` has compared the owners
-            ledger = ledgers[earlier.config_hash]
-            self._parts.insert(0, _Part(earlier, ledger, follow(earlier, ledger), end))
+            of_cut = shown(ledgers[earlier.config_hash])
+            self._parts.insert(0, _Part(earlier, of_cut, follow(earlier, of_cut), end))
         self.behind = Ranges()
         """After `records`: see `Coverage.behind`."""
 

@@ -5,6 +5,8 @@ A site that has joined later has only parts of a run. Each begins with a decisio
 
 from __future__ import annotations
 
+from array import array
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -83,15 +85,23 @@ class Checker:
 class ProvenCommits(Mapping[int, Decision]):
     """Step -> decision, read again for each use, because those of a long run do not fit into memory.
 
-    `values` reads them once, in order.
+    `values` reads them once, in order. The steps alone need no reading.
 
     Args:
         decisions: by slot.
         count: how many of them are proven.
         rollbacks: slot and step of each.
+        steps: those that no rollback has given up, in order.
     """
 
-    def __init__(self, decisions: Iterable[ProvenDecision], count: int, rollbacks: Sequence[tuple[int, int]]) -> None:
+    def __init__(
+        self,
+        decisions: Iterable[ProvenDecision],
+        count: int,
+        rollbacks: Sequence[tuple[int, int]],
+        steps: Sequence[int],
+    ) -> None:
+        self._steps = steps
         self._decisions = decisions
         self._count = count
         self._rollbacks = rollbacks
@@ -105,10 +115,10 @@ class ProvenCommits(Mapping[int, Decision]):
                 yield record.step, decision
 
     def __iter__(self) -> Iterator[int]:
-        return (step for step, _ in self.in_order())
+        return iter(self._steps)
 
     def __len__(self) -> int:
-        return sum(1 for _ in self)
+        return len(self._steps)
 
     def __getitem__(self, step: int) -> Decision:
         for found, decision in self.in_order():
@@ -186,6 +196,7 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
     count = 0
     committed = Ranges()
     rollbacks: list[tuple[int, int]] = []
+    steps = array("q")
     newest: Decision | None = None
     trusted: list[int] = []
     problem = ""
@@ -207,13 +218,16 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
         step = newest.step if newest.record is None else newest.record.step
         if step <= last:  # a rollback gives up the steps from its own on; its decision may be missing here
             rollbacks.append((newest.slot - (newest.record is not None), step))
+            del steps[bisect_left(steps, step) :]
+        if newest.record is not None:
+            steps.append(step)
         last = min(last, step - 1) if newest.record is None else max(step, newest.record.commit - 1)
         for one in range(step, last + 1):
             committed.add(one)
     ranges = committed.ranges()
     return ProvenRun(
         proofs,
-        ProvenCommits(decisions, count, rollbacks),
+        ProvenCommits(decisions, count, rollbacks, steps),
         count,
         newest is not None and newest.finished,
         problem,

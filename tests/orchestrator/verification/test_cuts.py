@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import io
+from collections import Counter
 from contextlib import closing
 from dataclasses import replace
+from unittest import mock
 
 import pytest
+from rich.console import Console
 
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
@@ -16,6 +20,7 @@ from orchestrator.ledger.cuts import cut_folder, first_era
 from orchestrator.ledger.genesis import fingerprint, founding_text
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.verification.cuts import ProvenTraining
+from orchestrator.verification.progress import reading_progress
 from orchestrator.verification.proven_run import follow
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.verification.signed_run import COUNTED, SignedRun, Signing
@@ -95,6 +100,18 @@ def test_steps_that_were_given_up_do_not_stand_in_for_those_of_a_missing_cut(cut
     cuts.write(2, (0, 2), range(2, 4))
     training = cuts.training(newest)
     assert (training.run.problem, training.cuts, training.steps) == ("", 3, 6)
+
+
+def test_an_earlier_cut_is_not_read_again_for_its_steps_and_a_terminal_shows_each_reading(cuts):
+    cuts.write(0, None, range(5))
+    ledger = Ledger(cuts.write(2, (0, 4), range(4, 6)))
+    with reading_progress(Console(file=io.StringIO(), force_terminal=True)) as shown:
+        decisions = shown(ledger)
+        with mock.patch.object(decisions.progress, "update") as update:
+            training = ProvenTraining(cuts.report, ledger.genesis, decisions, follow(ledger.genesis, decisions), shown)
+            assert (training.run.problem, training.steps, training.run.rollbacks) == ("", 6, (4,))
+    lines = Counter(call.kwargs["description"] for call in update.call_args_list)
+    assert (lines["Checking the signatures of step 2"], lines["Comparing and counting step 2"]) == (1, 1)
 
 
 def test_a_cut_continues_a_checkpoint_from_after_a_rollback(cuts):
