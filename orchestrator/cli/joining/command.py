@@ -78,9 +78,10 @@ def _join(options: argparse.Namespace, console: Console) -> int:
     if not text or joined_folders(text):
         from orchestrator.hosting.remembered import hosting_labs_folder, remembered_join
 
-        if how is How.HERE and (folder := hosting_labs_folder(text)) is not None:
-            from orchestrator.cli.joining.host import join_without_ticket
+        if (folder := hosting_labs_folder(text)) is not None:
+            from orchestrator.cli.joining.host import join_without_ticket, refuse_guests_flags
 
+            refuse_guests_flags(options, folder)
             continues = getattr(options, "continues", False)
             return join_without_ticket(folder, settings, options.command_line, console, continues=continues)
         text, settings = remembered_join(text, settings)

@@ -14,6 +14,7 @@ from rich.console import Console
 
 from orchestrator.cli.joining.founding import found_command, founds, labs_defaults, with_founding_options
 from orchestrator.config.loading import as_settings, as_yaml
+from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor.command import warn_of_unused_proxies
 from orchestrator.hosting import runner
 from orchestrator.hosting.founding.taking_over import take_over_cuts
@@ -77,6 +78,22 @@ def host_command(
     if checks:
         return runner.check_host(prepared(config), training, asked, given, console, system)
     return runner.host(prepared(config), training, asked, given, console, system)
+
+
+def refuse_guests_flags(options: argparse.Namespace, folder: Path) -> None:
+    """Raise ConfigError for the flags of `tessera join` that `join_without_ticket` cannot follow."""
+    flags = {
+        "name": "--name",
+        "account": "--account",
+        "allow_block": "--allow-part",
+        "background": "--background",
+        "service": "--service",
+    }
+    if given := [flag for option, flag in flags.items() if getattr(options, option, None)]:
+        raise ConfigError(
+            f"{folder.name} hosts {folder.parent.name}, or once did, so `tessera join` runs as `tessera host` here. "
+            f"Leave out {' and '.join(given)}."
+        )
 
 
 def join_without_ticket(
