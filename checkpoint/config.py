@@ -28,9 +28,9 @@ class CheckpointConfig:
     """Folder for checkpoints: a path, or a bucket (s3://, gs://, az://). Each stage needs a participant that
     can access it. Empty: a folder of this run in `models/` of telemetry.output; a club uses its members' disks."""
     interval: Annotated[int, Interval(ge=1, le=1_000_000_000), Unit("commits")] = 50
-    """Commits until the next checkpoint is due."""
+    """Commits until the next checkpoint is due. The default adapts to averaging.interval and keep_every_n."""
     keep_last: Annotated[int, Interval(ge=1, le=1_000_000)] = 3
-    """Number of newest checkpoints to keep. A club that lacks room keeps fewer."""
+    """Number of newest checkpoints to keep. A run that lacks room keeps fewer."""
     keep_every_n: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("commits")] = 0
     """Also keep checkpoints whose commit is a multiple of this; 0: none."""
     keep_hours: Annotated[float, Interval(ge=0, le=1_000_000), Unit("hours")] = 0.0

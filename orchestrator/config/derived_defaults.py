@@ -23,7 +23,8 @@ LOCAL_STEPS_OUTER_LR = 0.8
 
 def with_derived_defaults(config: RunConfig, given: Collection[str]) -> RunConfig:
     """Return the config with these defaults. `given` has the keys of the settings that the user has set."""
-    for key, value in (_of_open_run(config) | _of_local_steps(config) | _of_rounds(config)).items():
+    defaults = _of_open_run(config) | _of_local_steps(config) | _of_rounds(config) | _of_milestones(config)
+    for key, value in defaults.items():
         if key not in given:
             section, name = key.split(".")
             changed: dict[str, Any] = {section: replace(getattr(config, section), **{name: value})}
@@ -62,3 +63,15 @@ def _of_rounds(config: RunConfig) -> dict[str, object]:
     interval = config.averaging.interval
     periods = {"checkpoint.interval": config.checkpoint.interval, "train.validate_every": config.train.validate_every}
     return {key: math.ceil(steps / interval) * interval for key, steps in periods.items() if steps % interval}
+
+
+def _of_milestones(config: RunConfig) -> dict[str, object]:
+    """Only a checkpoint that is written can be kept, so take an interval near the usual one that meets them all."""
+    usual = config.checkpoint.interval
+    every = config.checkpoint.keep_every_n
+    length = config.averaging.interval
+    if not every or config.site.is_invited:  # sites must agree on the interval, but each has its own retention
+        return {}
+    near = range(math.ceil(usual / 2 / length) * length, 2 * max(usual, length) + 1, length)
+    fitting = [steps for steps in near if every % steps == 0]
+    return {"checkpoint.interval": min(fitting, key=lambda steps: abs(steps - usual))} if fitting else {}

@@ -63,7 +63,7 @@ CASES = [
     ("averaging.outer_momentum=0.5", "", "averaging.interval=2"),
     ("averaging.growth=0", "", "averaging.interval=2"),
     ("checkpoint.keep_hours=4", KEPT, f"{KEPT} checkpoint.keep_every_n=100"),
-    ("checkpoint.keep_every_n=120", KEPT, f"{KEPT} checkpoint.interval=60"),
+    ("checkpoint.keep_every_n=120", f"{KEPT} checkpoint.interval=50", f"{KEPT} checkpoint.interval=60"),
     ("checkpoint.trustee_timeout_s=9", "", "checkpoint.trustees=[a]"),
     ("checkpoint.trustee_timeout_s=9", "checkpoint.trustees=[a] mesh.hosted=true", None),
     ("local.sequence_parallel=true", "", "local.overrides=[{who:stage-0,tensor_parallel:2}]"),
@@ -111,7 +111,7 @@ def test_a_setting_without_effect_gets_one_line_with_its_value(setting, without_
 @pytest.mark.parametrize(
     ("settings", "says"),
     [
-        (f"{KEPT} checkpoint.keep_every_n=120", "=120 becomes 600"),
+        (f"{KEPT} checkpoint.interval=50 checkpoint.keep_every_n=120", "=120 becomes 600"),
         ("local.zero_stage=0 model.dtype=bf16", "=0 becomes 2"),
         (f"{ANSWERS} model.sliding_window=256 serve.max_context=512", "=512 becomes 256"),
         ("local.overrides=[{who:stage-0,sequence_parallel:true}]", "local.overrides[0].sequence_parallel=true has no"),
