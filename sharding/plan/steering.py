@@ -7,9 +7,10 @@ So a replica that replays an old round, a resumed run and the reference all find
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from sharding.config import AveragingConfig, OptimizerConfig
@@ -43,6 +44,8 @@ STEERABLE = (
 )
 COUNTS_UPDATES = (LAST_STEP, DECAY_START, "optimizer.schedule_start")
 """These may be a text such as `+500`, which counts from the step at which the change takes effect."""
+_NO_STEP = 1 << 40
+"""No run gets this far."""
 
 Mix = list[dict[str, Any]]
 """The fields of each `MixedSource`, and the `fingerprint` of its tokens."""
@@ -62,6 +65,8 @@ class Change:
     """The number of samples that are left out before this step."""
     moved: int = 0
     """By how many steps rollbacks have moved it. `+500` still counts from the step at which it was decided."""
+    sample: int = field(default=-1, metadata={"omit_default": True})
+    """The first sample that a moved skip leaves out, once the run reaches it again; -1 for any other change."""
 
     @cached_property
     def values(self) -> dict[str, Any]:
@@ -95,10 +100,13 @@ class History:
     """The newest value of each changed setting, without the mix."""
     mixes: list[tuple[int, Mix]] = field(default_factory=list)
     """Each changed mix, after the number of its first sample."""
+    skips: list[tuple[int, int]] = field(default_factory=list)
+    """Samples that are left out when the run reaches them: the first one of each range, and one past its last."""
 
     def to_text(self) -> str:
         """Return it as JSON; empty if nothing was changed."""
-        return json.dumps({"values": self.values, "mixes": self.mixes}, sort_keys=True) if self else ""
+        skips = {"skips": self.skips} if self.skips else {}
+        return json.dumps({"values": self.values, "mixes": self.mixes, **skips}, sort_keys=True) if self else ""
 
     @classmethod
     def from_text(cls, text: str) -> History:
@@ -106,12 +114,13 @@ class History:
         try:
             found = json.loads(text) if text else {"values": {}, "mixes": []}
             values = {key: value for key, value in found["values"].items() if key in STEERABLE}
-            return cls(values, [(int(sample), list(mix)) for sample, mix in found["mixes"]])
+            mixes = [(int(sample), list(mix)) for sample, mix in found["mixes"]]
+            return cls(values, mixes, [(int(first), int(stop)) for first, stop in found.get("skips", ())])
         except (TypeError, KeyError, AttributeError, RecursionError) as error:
             raise ValueError(f"these are no changes of settings: {error!r}") from None
 
     def __bool__(self) -> bool:
-        return bool(self.values or self.mixes)
+        return bool(self.values or self.mixes or self.skips)
 
 
 @dataclass(frozen=True)
@@ -123,6 +132,7 @@ class _Span:
     """The first sample of its first step."""
     settings: StepSettings
     history: History
+    """Its skips are those that the run has yet to reach."""
 
 
 @dataclass(frozen=True)
@@ -188,6 +198,19 @@ class Steering:
         """Return what a checkpoint of this commit has to keep."""
         return self._span(step).history
 
+    def rolled_back(self, commit: int) -> Steering:
+        """Return it after a rollback to a commit. A skip keeps its samples, since those have caused its spike."""
+        changes = list(self.changes)
+        for number, change in enumerate(changes):
+            if change.skipped and change.step > commit:
+                changes[number] = replace(change, sample=self.first_skipped(number))
+        return self.after(moved_to(changes, commit))
+
+    def first_skipped(self, number: int) -> int:
+        """Return the first sample that the skip with this place in `changes` leaves out."""
+        skip = self.changes[number]
+        return skip.sample if skip.sample >= 0 else self.after(self.changes[:number]).sample_at(skip.step)
+
     def resolved(self, change: Change) -> dict[str, Any]:
         """Return the settings of a change, with numbers in place of `+500`. No run ends before its present step."""
         updates = self.codec_steps.updates_before(change.step + change.moved)
@@ -212,18 +235,43 @@ class Steering:
         settings = self.configured.with_values(self.history.values)
         spans = [_Span(self.first_step, self.first_sample, settings, self.history)]
         for change in self.changes:
+            spans += self._after_skips(spans[-1], change.step)
             before = spans[-1]
-            sample = self._counted(before, change.step) + change.skipped
+            sample = self._counted(before, change.step)
+            skips = before.history.skips
+            if change.sample < 0:
+                sample += change.skipped
+            else:
+                skips = [*skips, (change.sample, change.sample + change.skipped)]
             values = self.resolved(change)
             values.pop(GO_BACK, None)
             mixes = [(sample, values.pop(MIX))] if MIX in values else []
-            history = History(before.history.values | values, before.history.mixes + mixes)
+            history = History(before.history.values | values, before.history.mixes + mixes, skips)
             spans.append(_Span(change.step, sample, before.settings.with_values(values), history))
+        return spans + self._after_skips(spans[-1], _NO_STEP)
+
+    def _after_skips(self, span: _Span, last_step: int) -> list[_Span]:
+        """Return the spans that begin where a span reaches the skips of its history, up to a step.
+
+        A step's samples are consecutive. So the first step that would have a skipped one begins after the last of them.
+        """
+        spans = []
+        for first, stop in sorted(span.history.skips):
+            batch = span.settings.train.num_microbatches * span.settings.train.microbatch_size
+            step = bisect_right(range(_NO_STEP), first - batch, span.step, key=partial(self._counted, span))
+            if step > last_step:
+                break
+            history = replace(span.history, skips=sorted(span.history.skips)[1:])
+            span = _Span(step, max(self._counted(span, step), stop), span.settings, history)
+            spans.append(span)
         return spans
 
 
 def moved_to(changes: Iterable[Change], commit: int) -> tuple[Change, ...]:
-    """Return the changes after a rollback to a commit. The steps that are repeated have the newest settings."""
+    """Return the changes after a rollback to a commit. The steps that are repeated have the newest settings.
+
+    For changes that may have skips, use `Steering.rolled_back`.
+    """
     return tuple(
         replace(one, step=commit, moved=one.moved + one.step - commit) if one.step > commit else one for one in changes
     )

@@ -73,9 +73,16 @@ def next_changes(context: StepContext) -> tuple[Change, ...]:
     return (*known, Change(context.step, order.settings, order.signature))
 
 
+def changes_at(context: StepContext, commit: int) -> tuple[Change, ...]:
+    """Return the decided changes for a run that goes on from a commit, which may be an earlier one."""
+    changes = context.decision.changes
+    steering = context.setup.steering
+    return moved_to(changes, commit) if steering is None else steering.after(changes).rolled_back(commit).changes
+
+
 def changes_error(context: StepContext, decision: Decision) -> str:
     """Return why a voter refuses the changes of a proposal; empty if it does not."""
-    known = moved_to(context.decision.changes, decision.step)
+    known = changes_at(context, decision.step)
     if decision.changes == known:
         return ""
     if decision.changes[:-1] != known or len(decision.changes) <= len(known):
@@ -106,4 +113,4 @@ def samples_until(context: StepContext, commit: int, end: int) -> int:
     steering = context.setup.steering
     if steering is None:
         return 0
-    return steering.sample_at(end) - steering.after(moved_to(steering.changes, commit)).sample_at(commit)
+    return steering.sample_at(end) - steering.rolled_back(commit).sample_at(commit)

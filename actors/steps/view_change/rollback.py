@@ -21,12 +21,12 @@ from actors.steps.core.founders import founders_among, is_contributor, is_overdu
 from actors.steps.core.named_manifests import known_manifests, manifests_to_name
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.stage_assignment import may_hold
+from actors.steps.core.steering_rules import changes_at
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import without_store
 from actors.steps.core.voter_choice import new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
-from sharding.plan.steering import moved_to
 
 LIAR_INTERVALS = 10
 """If voters may lie, rollbacks within this many snapshot intervals count as attempts in the same dispute. Otherwise a
@@ -255,7 +255,7 @@ def rollback_to(
         omitted_details=b"",
         evidence=(),
         level_order=None,
-        changes=moved_to(decision.changes, commit),
+        changes=changes_at(context, commit),
         codec_learns=True,
         best=best_after_rollback(decision.best, commit),
         manifests=manifests_to_name(context, commit),

@@ -83,7 +83,7 @@ class Progress:
             step = max(step, decision.step)
         waited_s = now - notes.lacks_since[1] if notes.lacks_since and notes.lacks_since[0] == step else 0.0
         timeline = notice.first_timeline + (len(decision.rollbacks) if decision else 0)
-        checkpoint = with_steering(self._newest_checkpoint(notice, decision), decision)
+        checkpoint = with_steering(self._newest_checkpoint(notice, decision), decision, notice)
         if decision is not None and decision.finished:  # the closing step changes no weight
             step -= 1
         own = Presence(notice.number, step, checkpoint, timeline, is_running, notes.has_closed, waited_s, seconds_left)

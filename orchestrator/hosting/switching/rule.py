@@ -34,6 +34,8 @@ class Saved:
     """The step and the samples of each skip that the present run has decided."""
     rollbacks: tuple[int, ...] = ()
     """The commit to which each rollback of the present run has returned."""
+    first_skipped: tuple[int, ...] = ()
+    """The first sample that each of `skips` leaves out."""
 
 
 @dataclass(frozen=True)

@@ -45,7 +45,7 @@ from orchestrator.run.checkpoints.given_up import follows_choice, given_up
 from orchestrator.run.checkpoints.held_out import about_validation, held_out_after
 from orchestrator.run.checkpoints.own_training import differences, is_same_training
 from orchestrator.run.checkpoints.progress import Progress
-from orchestrator.run.checkpoints.resumed_changes import resumed_changes
+from orchestrator.run.checkpoints.resumed_changes import after_skips, resumed_changes
 from orchestrator.run.checkpoints.scoring import with_scoring
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.saved.best import best_checkpoint, resumed_best
@@ -215,10 +215,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     report_event(ResumedFromCheckpoint(manifest.id.folder, manifest.id.commit, manifest.run))
     for change in changes if config.site.trains else ():  # they are about the training
         report_event(change)
-    first = next_sample(manifest, config)
-    # A manifest counts only the skips before its commit.
-    first += sum(samples for step, samples in settings.skips_before if step >= manifest.id.commit)
-    if history and config.site.trains:
+    first = after_skips(next_sample(manifest, config), manifest.id.commit, history, settings)
+    if (history.values or history.mixes) and config.site.trains:
         mix = {MIX: history.mixes[-1][1]} if history.mixes else {}
         total = config.codec_steps.total(history.values.get(LAST_STEP, config.train.steps))
         report_event(SettingsSteered(manifest.id.commit, described(history.values | mix), total))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import CHANGES, Manifest
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.saved.changed_settings import has_same_training_samples, saved_settings
@@ -31,4 +32,16 @@ def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
         values.pop(LAST_STEP, None)  # a new schedule has its own end, also if that equals the one before the change
     if values.get("optimizer.schedule", config.optimizer.schedule) != "wsd":
         values.pop(DECAY_START, None)
-    return History(values, history.mixes if has_same_training_samples(manifest, config) else [])
+    if not has_same_training_samples(manifest, config):
+        return History(values)
+    return History(values, history.mixes, history.skips)
+
+
+def after_skips(sample: int, commit: int, history: History, settings: CheckpointConfig) -> int:
+    """Return the first sample of a resumed run, given that of its manifest, which has no skip at its own commit."""
+    if not history.skips:  # switches that an earlier release has signed name only steps
+        return sample + sum(samples for step, samples in settings.skips_before if step >= commit)
+    for first, stop in sorted(history.skips):
+        if first <= sample < stop:
+            sample = stop
+    return sample

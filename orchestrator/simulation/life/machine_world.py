@@ -34,7 +34,7 @@ from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.trace import Trace
 from orchestrator.simulation.world import DOWN, Condition
-from sharding.plan.steering import Change, moved_to
+from sharding.plan.steering import Change
 
 COMPUTE_S = 0.5
 
@@ -202,7 +202,9 @@ class MachineWorld(RuntimeWorld):
         before, invariants = max(earlier, key=lambda run: run[0].checkpoint.first_timeline)
         accepted = (vote.accepted.decision for vote in invariants.votes.values() if vote.accepted)
         last = max((*invariants.decisions.values(), *accepted), key=lambda decision: decision.slot, default=None)
-        return moved_to((*self._changes_before(before), *(last.changes if last else ())), spec.checkpoint.first_commit)
+        first, _ = next(iter(self.runs.values()))
+        steering = first.steering.after((*self._changes_before(before), *(last.changes if last else ())))
+        return steering.rolled_back(spec.checkpoint.first_commit).changes
 
     def end_participant(self, home: Home, condition: Condition = Condition.CRASHED) -> None:
         """Kill a participant's process, if it runs."""
