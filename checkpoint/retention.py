@@ -8,13 +8,16 @@ or when the run has abandoned them.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, checkpoint_ids
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
+from checkpoint.sealing.requests import awaited_checkpoints
 from checkpoint.storage.store import Store
 
+ROOM_FACTOR = 1.05
+"""A checkpoint takes up to this many times the bytes of its tensors."""
 MAX_COMPARED = 16
 """Checkpoints that are kept for ever, beyond `keep_last`, which a run still reads to compare losses or to roll back."""
 
@@ -118,12 +121,40 @@ def clean_up(
     return CleanupResult(tuple(removed), _remove_unfinished(store, found, policy, busy), tuple(kept_back))
 
 
-def clean_up_run(store: Store, rules: CheckpointConfig, run: str, now: float, busy: Collection[CheckpointId]) -> int:
-    """Delete the checkpoints that are not kept, of a run and of those that it continues; return their number."""
+def clean_up_run(
+    store: Store,
+    rules: CheckpointConfig,
+    run: str,
+    now: float,
+    busy: Collection[CheckpointId],
+    named: Sequence[CheckpointId] = (),
+) -> int:
+    """Delete the checkpoints that are not kept, of a run and of those that it continues; return their number.
+
+    While the disk has no room for another one, fewer than `keep_last` stay. Otherwise none would ever follow.
+
+    Args:
+        store: of the run.
+        rules: its settings.
+        run: its id.
+        now: seconds since 1970.
+        busy: checkpoints that stay in any case.
+        named: sealed ones that are known to be the run's, the newest last. Forged ones must not displace them.
+    """
     policy = RetentionPolicy.of(rules)
-    found = recent_catalog(store, policy)
-    others = {one.id for one in found if one.manifest and not rules.may_delete(one.manifest, run)}
-    return len(clean_up(store, policy, now, busy={*busy, *others, *rules.pinned_ids}).removed)
+    manifests = [one.manifest for one in recent_catalog(store, policy) if one.manifest]
+    spared = {*busy, *rules.pinned_ids, *(one.id for one in manifests if not rules.may_delete(one, run))}
+    if any(one.seal for one in manifests):
+        spared |= awaited_checkpoints(store)
+    needed = ROOM_FACTOR * max((one.tensor_bytes for one in manifests if one.run == run), default=0)
+    deleted = 0
+    while True:
+        deleted += len(clean_up(store, policy, now, busy={*spared, *named[-policy.keep_last :]}).removed)
+        free = store.free_bytes()
+        fewer = min(policy.keep_last, len(manifests)) - 1
+        if free is None or free >= needed or fewer < 1:
+            return deleted
+        policy = replace(policy, keep_last=fewer)
 
 
 def remove_abandoned(

@@ -151,15 +151,14 @@ class RunCheckpoints:
             return
         begun = CheckpointId(*self._begun)
         failed = CheckpointId(*before) if context.saved.failed_checkpoint == before else None
-        named = sorted(CheckpointId(*one) for one in known_manifests(context))[-rules.keep_last :]
-
-        named += _best_checkpoints(context.best)
+        named = sorted(CheckpointId(*one) for one in known_manifests(context))
+        best = _best_checkpoints(context.best)
 
         def clean() -> None:
             store = Store.open(rules.url)
             _check_owner(self.spec, store)
             remove_abandoned(store, _policy(self.spec), begun, failed)
-            _clean_up(self.spec, store, begun, named)
+            _clean_up(self.spec, store, [begun, *best], named)
 
         try:
             await asyncio.to_thread(clean)
@@ -339,9 +338,9 @@ def commit_checkpoint(
     done = CheckpointCompleted(id.folder, stored.tensor_bytes, parts, 0, manifest=named_hash)
     if rules.keepers:  # each member deletes its own files, once the run has named this checkpoint
         return done
-    try:  # forged checkpoints must not displace the run's own
-        kept = sorted({*named, id})[-rules.keep_last :] + _best_checkpoints(manifest.best)
-        return replace(done, deleted=_clean_up(spec, store, id, kept + _best_checkpoints(decided)))
+    try:
+        kept = [id, *_best_checkpoints(manifest.best), *_best_checkpoints(decided)]
+        return replace(done, deleted=_clean_up(spec, store, kept, sorted({*named, id})))
     except Exception as error:  # the checkpoint is complete nevertheless
         return replace(done, clean_up_error=str(error))
 
@@ -387,14 +386,16 @@ def _policy(spec: ParticipantSpec) -> RetentionPolicy:
     return RetentionPolicy.of(spec.checkpoint)
 
 
-def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId, kept: Collection[CheckpointId] = ()) -> int:
+def _clean_up(
+    spec: ParticipantSpec, store: Store, kept: Collection[CheckpointId], named: Sequence[CheckpointId]
+) -> int:
     """Delete the checkpoints that are not kept, of this run and of those that it continues; return their number."""
-    busy = {newest, *kept}
+    busy = set(kept)
     if not spec.site.starts_all and spec.checkpoint.resumed:  # a site that restarts reads its manifest
         busy.add(spec.checkpoint.resumed)
     if spec.checkpoint.is_sealed:
         busy.update(last_before_gap(store, spec.run_id))
-    return clean_up_run(store, spec.checkpoint, spec.run_id, time.time(), busy)
+    return clean_up_run(store, spec.checkpoint, spec.run_id, time.time(), busy, named)
 
 
 def loss_at(records: Sequence[CommitRecord], commit_number: int) -> float | None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
 
+from checkpoint.format.errors import StoreError
 from checkpoint.format.hashing import DIGEST_BYTES, digest
 from checkpoint.format.names import MAX_COMMIT, MAX_TIMELINE, CheckpointId
 from checkpoint.format.seal import key_name
@@ -21,6 +22,8 @@ CODE_DIGITS = 20
 WRONG_SHARES = "its key shares are wrong"
 
 WITHDRAWAL = "withdrawal-"
+_MAX_EXPORT_BYTES = 2048
+"""More than the request for an export takes. Those of participants carry a decision, and may be many."""
 
 
 @dataclass(frozen=True)
@@ -109,6 +112,27 @@ def is_withdrawn(store: Store, request: KeyRequest) -> bool:
             if PublicKey.parse(request.asker).has_signed(_withdrawal_text(request), signature):
                 return True
     return False
+
+
+def awaited_checkpoints(store: Store) -> set[CheckpointId]:
+    """Return the checkpoints whose export somebody has asked for, and has neither done nor withdrawn.
+
+    Trustees may take days to agree, so retention spares these. Raises StoreError.
+    """
+    awaited: set[CheckpointId] = set()
+    for path, file in store.files(mailbox.REQUESTS).items():
+        if file.size > _MAX_EXPORT_BYTES or mailbox.passing_prefix(path):
+            continue
+        try:
+            request = KeyRequest.parse(mailbox.read(store, path))
+            is_signed = request.is_export and PublicKey.parse(request.asker).has_signed(request.text, request.signature)
+        except StoreError:
+            raise
+        except ValueError:  # anybody may have put it there
+            continue
+        if is_signed and store.exists(request.checkpoint.manifest) and not is_withdrawn(store, request):
+            awaited.add(request.checkpoint)
+    return awaited
 
 
 @dataclass(frozen=True)

@@ -183,6 +183,10 @@ class Consent:
     def _ask(self, pending: PendingExport, store: Store, manifest: Manifest) -> None:
         if self.request is not None:
             pending.write(self.request)
+            try:
+                pending.post()  # so that the run keeps the checkpoint
+            except StoreError:
+                self.say(f"The store takes no request, so a run that goes on may delete {manifest.id.folder}: copy it.")
             how = _how_to_approve(pending, self.request.name)
             if self._kept is not None:
                 how = f"A trustee consents with `{shlex.join(['tessera', 'trustee', 'approve', self.request.name])}`."

@@ -8,10 +8,12 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from actors.participant.storage.state_dir import mail_folder
+from actors.participant.storage.state_dir import kept_stores, mail_folder
+from checkpoint.format.names import CheckpointId
 from checkpoint.sealing import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
+from orchestrator.export.places import find_checkpoint
 from orchestrator.hosting.duties import Duties
 from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.stored_state import mark_finished, standing_of
@@ -20,7 +22,6 @@ from orchestrator.hosting.log.club_log import ClubLog
 from orchestrator.hosting.log.messages import Finished, Inbox, post
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.network.relay_mail import exchange_at_relays
-from orchestrator.hosting.switching.cuts import approved_plan
 from orchestrator.hosting.switching.last_labs import check_has_end, missed_end
 from orchestrator.hosting.system import System
 from orchestrator.run.local.join_lock import running_join
@@ -78,12 +79,24 @@ def is_end_in_mail(folder: Path, state: ClubState, inbox: Inbox) -> bool:
 
 def check_newest_is_final(place: str, system: System) -> None:
     """Raise ConfigError if a place names a club whose training has ended without this lab. No job need have told it."""
-    club = ClubFolder.find(place) if place and not Path(place).exists() else None
-    if club is None or approved_plan(club) is None:
+    club = _club_at(place) if place else None
+    if club is None or club.notice.in_training is None:
         return
     if running_join(club.folder) is None:
         fetch_held_mail(club.folder, system)
     check_has_end(ClubFolder.at(club.folder) or club)
+
+
+def _club_at(place: str) -> ClubFolder | None:
+    """Return the club whose newest checkpoint a place means: by its name, its report's folder or its store."""
+    if not Path(place).exists():
+        return ClubFolder.find(place)
+    if CheckpointId.parse(Path(place).name) is not None or not kept_stores(""):
+        return None
+    with contextlib.suppress(ValueError, OSError):  # the command itself says what is wrong with the place
+        store = Path(find_checkpoint(place).url).resolve()
+        return ClubFolder.at(store.parent) if store in map(Path.resolve, kept_stores("")) else None
+    return None
 
 
 def begin_guests_job(folder: Path, system: System, *, continues: bool) -> None:

@@ -24,7 +24,15 @@ from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import CHARTER
 from checkpoint.sealing.keys import PrivateKey, PublicKey
-from checkpoint.sealing.requests import WRONG_SHARES, Answers, KeyAnswer, KeyRequest, is_withdrawn, withdraw
+from checkpoint.sealing.requests import (
+    WRONG_SHARES,
+    Answers,
+    KeyAnswer,
+    KeyRequest,
+    awaited_checkpoints,
+    is_withdrawn,
+    withdraw,
+)
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.trustee.key_folder import OWNER, KeyFolder, TrusteeError, own_key
@@ -114,11 +122,14 @@ class PendingExport:
         if len(terms.trustees) - refusals >= terms.threshold:
             return False
         withdraw(self._store, self.request, self._own)
-        self.finish()
+        forget_request(self.request)
         return True
 
     def finish(self) -> None:
-        """Forget the request's key, so that its approvals open nothing any more."""
+        """Forget the request's key, so that its approvals open nothing any more. Retention applies again."""
+        with contextlib.suppress(StoreError):  # a store that takes no files has not taken the request either
+            if self.request.checkpoint in awaited_checkpoints(self._store):
+                withdraw(self._store, self.request, self._own)
         forget_request(self.request)
 
     def completes(self, form: str) -> bool:

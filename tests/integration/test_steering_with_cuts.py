@@ -14,6 +14,11 @@ import pytest
 from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import DECLARED_BOX, KEPT
 from checkpoint.catalog import checkpoint_ids
+from checkpoint.format.names import CheckpointId
+from checkpoint.load import load_manifest
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.keys import PrivateKey
+from checkpoint.sealing.requests import KeyRequest, withdraw
 from orchestrator.cli.stop import _club_with_cuts, stop_labs
 from orchestrator.cli.stored_status import stored_status
 from orchestrator.config.run_config import ConfigError
@@ -350,3 +355,43 @@ def test_a_spike_and_a_return_within_a_later_cut_happen_once_and_a_further_train
         player.play_until(lambda: player.step > 18)
         start = newest_run(player).checkpoint
         assert (start.first_sample, start.skips_before) == ((18 + 15 - first) * SAMPLES, [])
+
+
+@pytest.mark.parametrize("switches", [False, True], ids=["within a cut", "to an earlier cut"])
+def test_going_back_before_a_skip_leaves_the_same_samples_out_again(*, switches: bool) -> None:
+    settings = ("train.max_spike_rollbacks=1", "checkpoint.interval=6")
+    with begun(Steered(32, steps=24, settings=settings), range(14 * SAMPLES, 15 * SAMPLES)) as player:
+        player.play_until(lambda: player.lost_steps and player.step >= 13)
+        if switches:
+            player.strike(Strike("west", 0, away_s=FOR_GOOD_S))
+            player.play_until(lambda: len(player.trained) == 2)
+        for lab in ("north", "east", "south"):
+            typed(player, lab, "checkpoint.resume_commit=6")
+        finish(player)
+        spec, run = next(reversed(player.world.runs.values()))
+        steering = spec.steering.after(run.decisions[max(run.decisions)].changes)
+        log = player.world.trace.text()
+    assert player.commits[6] == 2
+    assert [steering.sample_at(step) // SAMPLES for step in (6, 11, 12, 23)] == [6, 11, 15, 26]
+    assert log.count("LossSpiked") == 1 and "SpikeTrained" not in log
+
+
+def test_the_labs_keep_a_checkpoint_whose_export_awaits_consent_although_the_asker_is_away() -> None:
+    story = Steered(33, steps=45, settings=("checkpoint.interval=5", "checkpoint.keep_last=1"))
+    with begun(story) as player:
+        world = player.world
+        player.play_until(lambda: player.step >= 8)
+        store = world.machines["east"].store
+        wanted = CheckpointId(0, 5)
+        asker = PrivateKey("east")
+        request = KeyRequest(wanted, load_manifest(store, wanted).digest, str(asker.public), asker.public)
+        mailbox.post(store, mailbox.REQUESTS, [("", request.signed(asker.sign).to_bytes())])
+        player.play_until(lambda: player.step >= 10)
+        player.strike(Strike("east", 0, away_s=FOR_GOOD_S))
+        player.play_until(lambda: player.step >= 26)
+        others = [world.machines[lab].store for lab in ("north", "south", "west")]
+        assert all(one.exists(wanted.manifest) for one in others)
+        assert not any(id.commit == 15 for one in others for id in checkpoint_ids(one))
+        withdraw(others[0], request, asker)
+        finish(player)
+        assert not any(one.exists(wanted.manifest) for one in others)

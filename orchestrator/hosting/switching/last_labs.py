@@ -28,12 +28,17 @@ def missed_end(club: ClubFolder) -> str:
 
 def check_has_end(club: ClubFolder) -> None:
     """Raise ConfigError if the newest checkpoint here is not the one with which the training has ended."""
-    if not (sentences := missed_end(club)):
-        return
     notice = club.notice
+    if notice.in_training is None or not standing_of(club.folder, club.folder / club.folder.name, notice).has_finished:
+        return
     manifests = [entry.manifest for entry in catalog(Store.open(club.url)) if entry.manifest]
     if any(is_last(manifest, notice, notice.versions[-1].last_commit) for manifest in manifests):
         return
     newest = max((manifest.id for manifest in manifests), default=None)
     older = f", or take the older one here with --commit {newest.commit}" if newest else ""
+    # Where its stage has other replicas, a training also ends without a lab of its cut.
+    sentences = missed_end(club) or printable(
+        f"The training has ended without {club.folder.name}, whose checkpoints are older. "
+        "The final one is with the members that were there."
+    )
     raise ConfigError(f"{sentences} Run this command at one of them{older}.")

@@ -9,7 +9,9 @@ from actors.participant.storage.agreed_file import requested_commits
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.names import CheckpointId
+from checkpoint.kept import has_wish
 from checkpoint.retention import RetentionPolicy, outdated, recent_catalog
+from checkpoint.sealing.requests import awaited_checkpoints
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.folder.settings import as_noticed
@@ -39,8 +41,10 @@ class Tidying:
         pinned = pinned_checkpoints(notice.versions)
         first = notice.versions[-1].first_timeline
         wanted = self._wanted_commits()
+        awaited = awaited_checkpoints(store)
         for id in outdated(recent_catalog(store, policy), policy, now):
             is_needed = id in needed or id.folder in pinned or id.timeline < first or id.commit in wanted
+            is_needed |= id in awaited or has_wish(store, id)
             if not is_needed and not any(path.endswith(".distcp") for path in store.files(id.folder)):
                 store.delete([id.manifest])  # a reader must not take the rest for a checkpoint
                 store.delete_folder(id.folder)

@@ -54,21 +54,22 @@ def with_earlier_checkpoints(
         return config
     found = {one.id: one.manifest for one in entries if one.manifest is not None}
     later = [found[one.id] for one in entries if one.state is CheckpointState.GOOD and one.id > resumed.id]
+    spared = {id for id, one in found.items() if _is_finished_model(one)}
     if resumed.id in ids and found.get(resumed.id, resumed) == resumed:  # otherwise it comes from another folder
         continued = dict(_ancestors(resumed, found, config))
         if continued and not later:  # the run's newer ones cannot be used
             continued[resumed.run] = max([resumed.id, *(id for id, one in found.items() if one.run == resumed.run)])
         runs = {one.run for one in found.values()} - {config.run_id}
         names = [f"{run}@{last.folder}" for run, last in continued.items() if run in runs]
-        spared = set(ids).intersection(_spared(resumed, later, config))
+        spared |= set(ids).intersection(_spared(resumed, later, config))
         # The last checkpoint of each run shows what that run has kept. Earlier releases have passed none of it on.
         lasts = {found[id].run: found[id] for id in sorted(found) if id <= resumed.id} | {resumed.run: resumed}
         for run in lasts.keys() - {config.run_id}:
             spared.update(_kept_by(lasts[run], ids, config))
-        spared.update(id for id, one in found.items() if _is_finished_model(one))
         if resumed.run != config.run_id and (is_named or any(one.run == resumed.run for one in later)):
             spared.add(resumed.id)  # further runs may branch off there, as in a search for the best decay
-        settings = replace(settings, continued=names, spared=[id.folder for id in sorted(spared)])
+        settings = replace(settings, continued=names)
+    settings = replace(settings, spared=[id.folder for id in sorted(spared)])
     uncovered = (id.folder for id, manifest in found.items() if not settings.may_delete(manifest, config.run_id))
     if staying := sorted({*settings.spared, *uncovered}):
         report_event(CheckpointsStay(", ".join(staying[-_NAMED:]), len(staying[:-_NAMED])))

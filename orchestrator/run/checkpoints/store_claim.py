@@ -122,7 +122,7 @@ def _claim(config: RunConfig) -> RunClaim:
 
 
 def _check_room(store: Store, config: RunConfig, say: Callable[[str], None]) -> None:
-    """Raise StoreError if not even one checkpoint fits on the disk. Warn if it will be full later."""
+    """Raise StoreError if not even one checkpoint fits on the disk. Say if it cannot keep all later."""
     needed = 4 * checkpoint_values(config, whole_stage(config.model))
     free = store.free_bytes()
     if free is not None and free < needed:
@@ -131,7 +131,7 @@ def _check_room(store: Store, config: RunConfig, say: Callable[[str], None]) -> 
     if free is not None and free < needed * (at_once - len(checkpoint_ids(store))):
         say(
             f"The run needs room for {at_once} checkpoints of {size(needed)}, but their disk has only {size(free)} "
-            "left. Free some, or lower checkpoint.keep_last."
+            "left. So it keeps fewer, and needs room for two at least."
         )
 
 

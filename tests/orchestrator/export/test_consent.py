@@ -11,7 +11,11 @@ from unittest import mock
 
 import pytest
 
+from checkpoint.catalog import catalog, checkpoint_ids
+from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import SealTerms
+from checkpoint.retention import clean_up_run
+from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.export import asking
 from orchestrator.hosting.folder.club_folder import ClubFolder
@@ -153,3 +157,25 @@ def test_one_consent_covers_the_merged_model_and_the_adapter(tessera, sealed):
     assert tessera(*export, "adapter", "--adapter")[0] == 0
     assert "adapter_model.safetensors" in files("adapter")
     assert tessera(*export, "again")[0] == 2, "then the approval opens nothing any more"
+
+
+@pytest.mark.parametrize("how", [("--wait", "1e-9"), ("--request", "export.request")], ids=["store", "files"])
+@pytest.mark.parametrize("is_withdrawn", [False, True], ids=["exported", "withdrawn"])
+def test_retention_spares_a_checkpoint_for_as_long_as_its_export_awaits_consent(tessera, sealed, how, is_withdrawn):
+    def commits_after_retention():
+        store = Store.open("sealed")
+        run = catalog(store)[0].manifest.run
+        clean_up_run(store, CheckpointConfig(keep_last=1), run, 0.0, ())
+        return [id.commit for id in checkpoint_ids(store)]
+
+    sealed("ada", threshold=1)
+    request = code_in(tessera("owner", "export", "sealed", "model", *how)[1])
+    sealed("ada", threshold=1, steps=3)
+    assert commits_after_retention() == [3, 2]
+    if is_withdrawn:
+        assert tessera("owner", "export", "sealed", "--withdraw")[0] == 0
+    else:
+        assert tessera("ada", "trustee", "approve", "ada", "sealed", "--request", request)[0] == 0
+        assert commits_after_retention() == [3, 2]
+        assert tessera("owner", "export", "sealed", "model", "--commit", "2")[0] == 0
+    assert commits_after_retention() == [3]
