@@ -55,11 +55,11 @@ class ModelConfig:
     lora_rank: Annotated[int, Interval(ge=0, le=4096)] = 0
     """Freeze the pretrained weights, and train LoRA adapters of this rank. 0: train all weights."""
     lora_alpha: Annotated[float, Interval(gt=0, le=100_000)] = 8.0
-    """An adapter's output is multiplied by lora_alpha / lora_rank, as in peft."""
+    """An adapter's output is multiplied by lora_alpha / lora_rank, as in peft. A training takes twice the rank."""
     lora_targets: list[str] = field(default_factory=lambda: ["q_proj", "v_proj"], hash=False)
     """The matrices of each block that get an adapter, as in peft: of q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj
-    and down_proj, or `all-linear` for all of them. Other architectures may have other names; for one without q_proj
-    and v_proj, the default is `all-linear`."""
+    and down_proj, or `all-linear` for all of them. Other architectures may have other names; a training takes
+    `all-linear` by default."""
     family: Literal["llama", "mistral", "qwen2", "qwen3"] = "llama"
     """`qwen2` has biases of queries, keys and values. `qwen3` has norms of each head's queries and keys (QK-norm),
     which bound the attention logits."""

@@ -65,7 +65,9 @@ def check_run(command: str, config: RunConfig) -> None:
         train = config.train
         if train.epochs or train.auto_steps:  # the data decide, so any step may come
             train = dataclasses.replace(train, steps=10**9, epochs=0, auto_steps=False)
-        check_schedules(with_run_id(dataclasses.replace(config, train=train)))
+        train = dataclasses.replace(train, auto_seq_len=False)  # no schedule depends on it
+        data = dataclasses.replace(config.data, lengthens_rows=False)
+        check_schedules(with_run_id(dataclasses.replace(config, train=train, data=data)))
     if command == "reference":
         from orchestrator.reference.command import check_reference  # it imports torch
 

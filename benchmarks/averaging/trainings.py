@@ -49,7 +49,13 @@ FINETUNING = Task(
     "SmolLM2-135M",
     (
         f"model.pretrained={MODEL}",
-        *("model.lora_rank=8", "model.lora_targets=all-linear", "optimizer.lr=5e-4", "data.holdout=0.25"),
+        *(
+            "model.lora_rank=8",
+            "model.lora_alpha=8",
+            "model.lora_targets=all-linear",
+            "optimizer.lr=5e-4",
+            "data.holdout=0.25",
+        ),
         *("train.steps=128", "train.seq_len=40", "train.validate_every=32"),
     ),
     seeds=(0,),

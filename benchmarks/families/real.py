@@ -20,7 +20,13 @@ from orchestrator.run.preparation.resolve import resolve_config
 
 MODELS = {"gpt2": "openai-community/gpt2", "smollm2": MODEL}
 SETTINGS = (
-    *("model.implementation=transformers", "model.lora_rank=8", "model.lora_targets=all-linear", "optimizer.lr=0.001"),
+    *(
+        "model.implementation=transformers",
+        "model.lora_rank=8",
+        "model.lora_alpha=8",
+        "model.lora_targets=all-linear",
+        "optimizer.lr=0.001",
+    ),
     *("layout.stages=2", "layout.replicas=2", "layout.max_model_share=0.6", "codec.name=dense", "local.threads=1"),
     *("train.steps=5", "train.num_microbatches=4", "train.microbatch_size=1", "train.seq_len=32"),
     *("train.validate_every=0", "telemetry.wandb=disabled", "telemetry.progress=lines", "local.device=cpu"),

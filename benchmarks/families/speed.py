@@ -18,7 +18,7 @@ from benchmarks.finetune.text import MODEL
 from orchestrator.config.loading import load
 
 TOKENS = 256
-KINDS = {"lora": ("model.lora_rank=16", "model.lora_targets=all-linear"), "full": ()}
+KINDS = {"lora": ("model.lora_rank=16", "model.lora_alpha=8", "model.lora_targets=all-linear"), "full": ()}
 
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:

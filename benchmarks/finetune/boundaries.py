@@ -56,7 +56,13 @@ COMMON = [
     "train.validation_microbatches=24",
     "train.validate_every=0",
 ]
-TUNING = ["model.lora_rank=8", "model.lora_targets=all-linear", "optimizer.lr=1e-3", "train.steps=24"]
+TUNING = [
+    "model.lora_rank=8",
+    "model.lora_alpha=8",
+    "model.lora_targets=all-linear",
+    "optimizer.lr=1e-3",
+    "train.steps=24",
+]
 CODECS = {
     "dense": ["codec.name=dense"],
     "int8": ["codec.name=quantized"],

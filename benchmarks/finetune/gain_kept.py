@@ -54,7 +54,7 @@ ARMS = {
 rate and the rounds that `tessera plan` chooses for eight replicas."""
 COMMON = (
     *("layout.stages=2", "layout.replicas=1", "codec.name=dense", "data.holdout=0.25", "optimizer.lr=1e-3"),
-    *("model.lora_rank=16", "model.lora_targets=all-linear"),
+    *("model.lora_rank=16", "model.lora_alpha=8", "model.lora_targets=all-linear"),
     *(
         "train.microbatch_size=1",
         "train.num_microbatches=8",

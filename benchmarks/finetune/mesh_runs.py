@@ -35,7 +35,12 @@ TIMED = ["layout.stages=2", "train.steps=3", "train.num_microbatches=16", "train
 """The first step is not timed."""
 KINDS = {
     "full": ["layout.layers_per_stage=[19,11]"],
-    "lora": ["layout.layers_per_stage=[18,12]", "model.lora_rank=8", "model.lora_targets=all-linear"],
+    "lora": [
+        "layout.layers_per_stage=[18,12]",
+        "model.lora_rank=8",
+        "model.lora_alpha=8",
+        "model.lora_targets=all-linear",
+    ],
 }
 """The head computes as much as 8 layers, and less with LoRA. `tessera plan` finds such numbers."""
 LOGIT_TOKENS = 512

@@ -4,8 +4,6 @@
 model:
   pretrained: HuggingFaceTB/SmolLM2-135M-Instruct
   lora_rank: 16
-  lora_alpha: 32
-  lora_targets: [all-linear]
 data:
   source: example:facts  # a copy is beside this file; name facts.jsonl, or your own conversations
 layout:

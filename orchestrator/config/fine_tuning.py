@@ -23,8 +23,6 @@ VALIDATION_SAMPLES = 64
 
 LESSON: Given = {
     "model.lora_rank": 16,
-    "model.lora_alpha": 32.0,
-    "model.lora_targets": [ALL_LINEAR],
     "data.ordinary": [EXAMPLE_ORDINARY],
     "train.validate_every": 10,
     "train.validation_microbatches": 6,
@@ -50,6 +48,9 @@ def tuning_defaults(config: RunConfig, given: Given) -> Given:
     if config.train.teaches and has_new_adapter:
         has_ordinary = bool(config.data.ordinary) or "data.ordinary" not in given
         defaults |= LESSON | {"data.packing": config.model.can_pack, "train.similar_questions": has_ordinary}
+    if rank := config.model.lora_rank if "model.lora_rank" in given else defaults.get("model.lora_rank"):
+        # With peft's defaults, a small model learns next to nothing in the few steps of a small file.
+        defaults |= {"model.lora_alpha": 2.0 * rank, "model.lora_targets": [ALL_LINEAR]}
     return defaults
 
 

@@ -24,6 +24,7 @@ def test_a_guest_gets_the_frozen_weights_from_a_replica(cluster, tmp_path):
     same += ["layout.stages=2", "layout.replicas=1", "layout.max_model_share=1", "codec.name=dense"]
     same += ["train.seq_len=16", "train.num_microbatches=4", "train.microbatch_size=2", "train.validate_every=0"]
     same += ["optimizer.schedule=constant", "optimizer.warmup_steps=0", "data.source=stdlib"]
+    same += ["model.lora_alpha=8", "model.lora_targets=[q_proj,v_proj]"]
     paced = ["train.steps=100000", "emulate.allow=true", "emulate.tokens_per_s=300"]
 
     def tessera(*arguments):

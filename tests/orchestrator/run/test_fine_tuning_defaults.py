@@ -108,6 +108,8 @@ def test_a_fine_tuning_makes_two_passes_at_a_rate_that_keeps_the_model():
     train = config.train
     assert train.steps * train.num_microbatches * train.microbatch_size == 2 * found.samples
     assert config.optimizer.lr == 2e-5
+    adapted = load(None, [*LAYOUT, BASE, "model.lora_rank=16"])
+    assert (adapted.optimizer.lr, adapted.model.lora_alpha, adapted.model.lora_targets) == (2e-4, 32, ["all-linear"])
 
 
 def test_a_pretrained_model_without_data_is_planned_but_not_trained(capsys):

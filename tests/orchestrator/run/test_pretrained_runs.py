@@ -26,6 +26,7 @@ pytestmark = pytest.mark.slow
 COMMIT = "c0" * 20
 RUN = ["layout.stages=2", "layout.replicas=1", "layout.max_model_share=1", "train.seq_len=16", "data.tokenizer=bytes"]
 LORA = "model.lora_rank=2"
+MATRICES = "v_proj,q_proj,k_proj,o_proj,gate_proj,up_proj,down_proj"
 
 
 @pytest.fixture(scope="module")
@@ -98,11 +99,11 @@ def test_adapters_are_resumed_only_with_their_shapes_and_their_frozen_weights(ru
     first = resolve_checkpoint(run(LORA, "checkpoint.url=store"))
     save(replace(first, model=replace(first.model, pretrained="owner/tiny", revision=COMMIT)), 5)
     shutil.copytree("model", "copy")
-    assert resumed(run, LORA, "model.pretrained=copy", "model.lora_targets=[v_proj,q_proj]") == []
+    assert resumed(run, LORA, "model.pretrained=copy", f"model.lora_targets=[{MATRICES}]") == []
     (alpha,) = resumed(run, LORA, "model.lora_alpha=16")
-    assert "what the adapters have learnt is multiplied by 2 at once" in alpha
+    assert "what the adapters have learnt is multiplied by 4 at once" in alpha
     assert "sees positions otherwise" in resumed(run, LORA, "model.rope_scaling=linear")[0]
-    for setting in ("model.lora_rank=0", "model.lora_rank=4", "model.lora_targets=[all-linear]"):
+    for setting in ("model.lora_rank=0", "model.lora_rank=4", "model.lora_targets=[q_proj]"):
         with pytest.raises(ConfigError, match=f"was written with {setting.partition('=')[0]}="):
             resumed(run, LORA, setting)
     save_model("other", "qwen3", torch.bfloat16)

@@ -166,7 +166,7 @@ def test_defaults_suit_fine_tuning_and_the_start_says_what_is_trained(folder):
     assert (full.codec.name, full.codec.forward, full.data.tokenizer) == ("quantized", "int8", str(folder))
     assert start(folder, "optimizer.lr=0.003").optimizer.lr == 0.003
     assert "They are untied" in " ".join(start_lines(full))
-    assert "LoRA of rank 4 trains 896 beside q_proj, v_proj" in " ".join(start_lines(lora))
+    assert "LoRA of rank 4 trains 3.71k beside q_proj, k_proj" in " ".join(start_lines(lora))
 
 
 def test_a_participant_says_which_files_it_downloads_and_nothing_if_it_has_them(hub, saved, tmp_path):
