@@ -158,7 +158,7 @@ class RunCheckpoints:
             store = Store.open(rules.url)
             _check_owner(self.spec, store)
             remove_abandoned(store, _policy(self.spec), begun, failed)
-            _clean_up(self.spec, store, [begun, *best], named)
+            _clean_up(self.spec, store, begun, best, named)
 
         try:
             await asyncio.to_thread(clean)
@@ -339,8 +339,8 @@ def commit_checkpoint(
     if rules.keepers:  # each member deletes its own files, once the run has named this checkpoint
         return done
     try:
-        kept = [id, *_best_checkpoints(manifest.best), *_best_checkpoints(decided)]
-        return replace(done, deleted=_clean_up(spec, store, kept, sorted({*named, id})))
+        best = _best_checkpoints(manifest.best) + _best_checkpoints(decided)
+        return replace(done, deleted=_clean_up(spec, store, id, best, sorted({*named, id})))
     except Exception as error:  # the checkpoint is complete nevertheless
         return replace(done, clean_up_error=str(error))
 
@@ -387,10 +387,14 @@ def _policy(spec: ParticipantSpec) -> RetentionPolicy:
 
 
 def _clean_up(
-    spec: ParticipantSpec, store: Store, kept: Collection[CheckpointId], named: Sequence[CheckpointId]
+    spec: ParticipantSpec,
+    store: Store,
+    newest: CheckpointId,
+    best: Collection[CheckpointId] = (),
+    named: Sequence[CheckpointId] = (),
 ) -> int:
     """Delete the checkpoints that are not kept, of this run and of those that it continues; return their number."""
-    busy = set(kept)
+    busy = {newest, *best}
     if not spec.site.starts_all and spec.checkpoint.resumed:  # a site that restarts reads its manifest
         busy.add(spec.checkpoint.resumed)
     if spec.checkpoint.is_sealed:
