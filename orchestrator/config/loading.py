@@ -224,7 +224,8 @@ def _composed(given: Given) -> RunConfig:
 
 def _with_default_length(config: RunConfig, given: Given) -> RunConfig:
     """Let a new model's conversations lengthen the rows. Only its data can say whether it has any."""
-    is_open = "train.seq_len" not in given and config.site.trains and not config.train.auto_seq_len
+    is_unnamed = "train.seq_len" not in given or config.data.lengthens_rows
+    is_open = is_unnamed and config.site.trains and not config.train.auto_seq_len
     return dataclasses.replace(config, data=dataclasses.replace(config.data, lengthens_rows=is_open))
 
 

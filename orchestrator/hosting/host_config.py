@@ -23,7 +23,7 @@ from orchestrator.hosting.folder.host_record import DECLARED, DEFAULT_ID, FILE, 
 from orchestrator.hosting.folder.settings import DEFAULTS, asked_settings, first_settings, settings_hash
 from orchestrator.hosting.remembered import RememberedHost
 from orchestrator.hosting.succession import NEXT_OWNER, inherited_club, inherited_settings, recorded_cut
-from orchestrator.migrations.stored_settings import omitted
+from orchestrator.migrations.stored_settings import former_data_defaults, omitted
 from orchestrator.run.participants.run_settings import SOURCE, is_decided
 
 ADMISSION = "checkpoint.admission"
@@ -233,9 +233,10 @@ def _as_begun(
     defaults = dict(DEFAULTS)
     settings = club.notice.settings
     if settings.get("model.pretrained") == config.model.pretrained and settings.get("model.revision"):
-        defaults["model.revision"] = settings["model.revision"]
-        if settings["model.revision"] != config.model.revision:  # the Hub may have another config.json by now
-            config = load(defaults)
+        defaults["model.revision"] = settings["model.revision"]  # the Hub may have another config.json by now
+    defaults |= former_data_defaults(training.asked)
+    if differences(defaults, config).keys() - named:
+        config = load(defaults)
     known = {version.settings for version in club.notice.versions}
     # Any other value was named then, and is left out on purpose now. A network profile has chosen codecs,
     # and a lesson its adapter.

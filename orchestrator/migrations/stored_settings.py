@@ -67,6 +67,17 @@ def completed_sections(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dic
     return found
 
 
+def former_data_defaults(asked: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults of a host's data, given her club's first settings, if a release up to 0.12.0 has begun it.
+
+    Those have none about data, which may change with each version.
+    """
+    if not asked or "layout.max_replicas" in asked:  # every later release has it
+        return {}
+    names = ("source", "packing", "ordinary") if asked.get("train.objective") == "teach" else ("source",)
+    return {f"data.{name}": omitted()[f"data.{name}"] for name in names}
+
+
 def as_hashed(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return nested settings without those that say no more than their omission would.
 

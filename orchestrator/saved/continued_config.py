@@ -116,6 +116,8 @@ def _continued(stored: Given, written: Given, url: str) -> Given:
     found = {key: one for key, one in found.items() if key not in written or isinstance(written[key], EntryChanges)}
     if "train.steps" in found:
         found["train.learned_loss"] = stored["train.learned_loss"]
+    if "train.seq_len" in found and changed.intersection(SOURCES):  # other conversations may be longer
+        found["data.lengthens_rows"] = True
     tokenizer = found.get("data.tokenizer")
     if has_hidden(tokenizer) or (tokenizer == "bpe" and changed.intersection(SOURCES)):
         with contextlib.suppress(ValueError):

@@ -80,7 +80,7 @@ def _with_whole_conversations(config: RunConfig, on_build: Callable[[], None]) -
         return config
     config = replace(config, data=replace(config.data, lengthens_rows=False))
     length = config.train.seq_len
-    if length != TrainConfig.seq_len:  # a program has changed it
+    if length != TrainConfig.seq_len and not config.checkpoint.resume:  # a program has changed it
         return config
     if config.site.is_invited:
         length = int(invited_sizes(config).get("seq_len", length))

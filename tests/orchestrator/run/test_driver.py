@@ -460,6 +460,8 @@ def test_a_finished_run_whose_final_parameters_are_not_saved_is_not_a_success(
         def wait_for_end() -> str:
             for event in events:
                 telemetry.report(event, "amber-bear")
+            if events[-1] != CheckpointNotWritten(20, "no room"):
+                save(Store.open(scene.launched[-1].checkpoint.url), CheckpointId(1, 20), run="x")
             return "finished"
 
         return types.SimpleNamespace(wait_for_end=wait_for_end, all_have_left=False)

@@ -129,6 +129,14 @@ def test_a_resume_that_names_nothing_else_has_the_same_data_and_recipe(settings)
     assert second.data.fingerprint == first.data.fingerprint and second.checkpoint.first_sample
 
 
+def test_a_resume_with_longer_conversations_cuts_none():
+    save(started(BASE, CHATS, *KEPT)[0], 2)
+    longer = f"data.source={chats('long.jsonl', range(500, 900, 10))}"
+    config = resolve_checkpoint(resolve_data(with_absolute_paths(load_for("train", None, [*KEPT, longer]))))
+    found = OpenTokens(config.data, config.train)().description
+    assert found.conversations.longest > 890 and found.conversations.cut == 0
+
+
 def test_a_lesson_goes_on_with_its_next_sample_whatever_its_validation():
     lesson = BASE, CHATS, TEACH, *KEPT
     config, _ = started(*lesson)
