@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -150,17 +150,23 @@ def _last_names(value: Any) -> Any:
     return Path(value).name if isinstance(value, str) and local_path(value) is not None else value
 
 
-def _former_defaults(config: RunConfig, written: Given) -> Given:
-    """Return the defaults with which an earlier release has begun this command's training, if that is unfinished."""
-    if not (config.site.starts_all and config.site.trains):
-        return {}
+def former_checkpoints(config: RunConfig) -> Iterator[tuple[Manifest, Given]]:
+    """Yield the newest checkpoint, with its settings, of each training of an earlier release in the config's stores."""
     folders = (Path(config.telemetry.output).expanduser() / MODELS).glob("*/")
     for url in [config.checkpoint.url] if config.checkpoint.url else sorted(map(str, folders)):
         with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
             manifest, _ = newest_good(Store.open(url))
             stored = _stored(manifest)
-            if not stored[FORMER] or manifest.ends_early:
-                continue
+            if stored[FORMER] and not manifest.ends_early:
+                yield manifest, stored
+
+
+def _former_defaults(config: RunConfig, written: Given) -> Given:
+    """Return the defaults with which an earlier release has begun this command's training, if that is unfinished."""
+    if not (config.site.starts_all and config.site.trains):
+        return {}
+    for manifest, stored in former_checkpoints(config):
+        with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
             now = as_written(plain_settings(config))
             other = {
                 key: value

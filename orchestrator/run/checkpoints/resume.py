@@ -57,6 +57,7 @@ from orchestrator.saved.changed_settings import (
     saved_settings,
 )
 from orchestrator.saved.choice import choose_checkpoint
+from orchestrator.saved.places import has_hidden, with_places
 from orchestrator.trustee.sealed_run import owner_of, threshold_change, with_trustees
 from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.plan.steering import LAST_STEP, MIX, described
@@ -313,7 +314,10 @@ def earlier_data(config: RunConfig) -> tuple[str, list[str]]:
     if config.checkpoint.resume and config.site.chooses_start:
         with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
             manifest, _ = _chosen(config, frozenset())
-            return str(manifest.data_position["fingerprint"]), saved_settings(manifest)["data"]["left_out"]
+            saved = saved_settings(manifest)
+            stored = {f"{part}.{name}": value for part in ("model", "data") for name, value in saved[part].items()}
+            names = with_places(stored, config.checkpoint.resume)["data.left_out"]
+            return str(manifest.data_position["fingerprint"]), [name for name in names if not has_hidden(name)]
     return "", []
 
 

@@ -16,7 +16,7 @@ from orchestrator.config.checks import check
 from orchestrator.config.fine_tuning import warmup_steps
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_sizes
-from orchestrator.data.config import STANDARD_LIBRARY
+from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
 from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
@@ -37,6 +37,19 @@ TEXT_LENGTH = 512
 
 def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
     """Return the config with these sizes. Tickets and invitations have them already. Raises ValueError."""
+    sized = _sized(replace(config, data=with_num_ids(config)), on_build)
+    return replace(sized, data=replace(sized.data, num_ids=config.data.num_ids))
+
+
+def with_num_ids(config: RunConfig) -> DataConfig:
+    """Return the settings that can read token ids which have come without a tokenizer."""
+    data = config.data
+    if data.tokenizer != "bytes" or config.model.is_pretrained:
+        return data
+    return replace(data, num_ids=data.num_ids or config.model.vocab_size)
+
+
+def _sized(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
     config = _with_whole_conversations(with_possible_objective(_as_begun(config, on_build), on_build), on_build)
     train = config.train
     site = config.site

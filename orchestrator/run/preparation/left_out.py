@@ -10,13 +10,12 @@ from typing import Any
 
 import yaml
 
-from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.config import DataConfig
 from orchestrator.data.fingerprint import has_same_corpora, has_same_tokens
-from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.samples.source import DataDescription, describe
 from orchestrator.run.checkpoints.resume import earlier_data
-from orchestrator.run.preparation.data_sizes import with_data_sizes
+from orchestrator.run.preparation.data_sizes import with_data_sizes, with_num_ids
+from orchestrator.saved.continued_config import former_checkpoints
 from orchestrator.telemetry.config import is_task_name
 
 
@@ -37,29 +36,37 @@ def with_left_out(config: RunConfig, fingerprint: str = "", on_build: Callable[[
         return replace(config, data=replace(data, left_out=list(dict.fromkeys(names))))
 
     if fingerprint and (wanted or earlier) and not _has_tokens(leaving(wanted), fingerprint, on_build):
-        earlier = [path for name in earlier for path in _located(name, data)]
         for names in ([*wanted, *earlier], earlier, []) if earlier else ([],):
             if _has_tokens(leaving(names), fingerprint, on_build):
                 return leaving(names)
     return leaving(wanted)
 
 
-def _located(name: str, data: DataConfig) -> list[str]:
-    """A checkpoint has only the last part of a path. Return what has that name in or beside the sources."""
-    if not name.startswith(".../"):
-        return [name]
-    sources = (local_path(one.source) for one in (*(one for one, _ in data.sources()), *data.lesson_sources()))
-    folders = (next(one for one in Path(source, "_").parents if one.is_dir()) for source in sources if source)
-    return [str(path) for folder in folders for path in folder.rglob(name.removeprefix(".../"))]
+def with_former_data(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
+    """Let a repeated command read its data as an earlier release has, if that has left this training unfinished."""
+    if not config.checkpoint.has_former_defaults or config.checkpoint.resume or config.data.fingerprint:
+        return config
+    for _, stored in former_checkpoints(config):
+        fingerprint = stored["data.fingerprint"]
+        data = replace(config.data, fingerprint=fingerprint, tokenizer_hash=stored["data.tokenizer_hash"])
+        found = _found(replace(config, data=data), fingerprint, on_build)
+        if found is not None and found.fingerprint == fingerprint:
+            return replace(config, data=data)
+    return config
 
 
 def _has_tokens(config: RunConfig, fingerprint: str, on_build: Callable[[], None]) -> bool:
+    if (found := _found(config, fingerprint, on_build)) is None:
+        return False
+    is_same = has_same_corpora if found.has_given_ids else has_same_tokens  # see `has_other_ids`
+    return is_same(found.fingerprint, fingerprint)
+
+
+def _found(config: RunConfig, fingerprint: str, on_build: Callable[[], None]) -> DataDescription | None:
     with contextlib.suppress(ValueError):  # opening the data says what is wrong with them
         sized = with_data_sizes(config, on_build)
-        found = OpenTokens(replace(sized.data, fingerprint=fingerprint), sized.train).open(on_build).description
-        is_same = has_same_corpora if found.has_given_ids else has_same_tokens  # see `has_other_ids`
-        return is_same(found.fingerprint, fingerprint)
-    return False
+        return describe(replace(with_num_ids(sized), fingerprint=fingerprint), sized.train, on_build)
+    return None
 
 
 def _evaluated(config: RunConfig) -> Iterator[str]:

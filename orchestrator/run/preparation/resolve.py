@@ -52,11 +52,12 @@ from orchestrator.run.preparation.data_sizes import (
     pair_lines,
     why_no_lesson,
     with_data_sizes,
+    with_num_ids,
     with_possible_objective,
 )
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
 from orchestrator.run.preparation.export_outlook import export_lines
-from orchestrator.run.preparation.left_out import with_left_out
+from orchestrator.run.preparation.left_out import with_former_data, with_left_out
 from orchestrator.run.preparation.method_notes import method_notes, settings_that_methods_ignore
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
@@ -184,6 +185,7 @@ def resolve_data(
         check_complete(config.data)
     source = "the sources of data.mix" if config.data.mix else without_credentials(config.data.source)
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
+    config = with_former_data(config, on_build)
     config = with_left_out(config, config.data.fingerprint or (invited.fingerprint if invited else ""), on_build)
     config = with_earlier_split(config, on_build)
     if config.checkpoint.resume and invited is None and not config.data.fingerprint:
@@ -207,9 +209,7 @@ def resolve_data(
         config = with_earlier_rows(config, invited.fingerprint)
         return _with_data(_with_invited_separator(config, None), invited)
     config = _with_splits(config)
-    data = config.data
-    if data.tokenizer == "bytes" and not config.model.is_pretrained:  # token ids may come without a tokenizer
-        data = dataclasses.replace(data, num_ids=data.num_ids or config.model.vocab_size)
+    data = with_num_ids(config)
     if invited is not None:  # a run that an earlier release has begun keeps its way to split text and to read ids
         fingerprint = data.fingerprint or invited.fingerprint
         data = dataclasses.replace(data, tokenizer_hash=invited.tokenizer_hash, fingerprint=fingerprint)

@@ -14,12 +14,16 @@ import pytest
 
 from benchmarks.preference.pairs import write_pairs
 from orchestrator.cli.main import main
-from orchestrator.config.loading import config_hash
+from orchestrator.config.loading import config_hash, load
+from orchestrator.config.paths import with_absolute_paths
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation import resolve
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.saved.continued_config import load_for
+from orchestrator.saved.places import remember_places
 from tests.orchestrator.data.stored.conftest import folder as folder
 from tests.orchestrator.data.stored.corpora import CHATS, TEXTS, configured, write_rows
 from tests.orchestrator.run.checkpoints import test_changed_settings as runs
@@ -74,8 +78,8 @@ def test_a_validation_file_at_a_url_is_left_out(tmp_path) -> None:
 def test_a_file_of_token_ids_is_left_out() -> None:
     Path("ids").mkdir()
     for number in range(3):
-        np.random.default_rng(number).integers(0, 256, 1000).astype("<u2").tofile(f"ids/part_{number}.bin")
-    config = resolve_data(configured("data.source=ids", "data.validation=ids/part_0.bin"))
+        np.random.default_rng(number).integers(0, 999, 1000).astype("<u2").tofile(f"ids/part_{number}.bin")
+    config = resolve_data(load(None, ["data.source=ids", "data.validation=ids/part_0.bin", "model.vocab_size=1000"]))
     assert OpenTokens(config.data, config.train)().description.tokens == 2000
 
 
@@ -134,9 +138,25 @@ def test_a_resumed_run_keeps_its_tokens_and_its_position(monkeypatch, is_earlier
             patch.setattr(resolve, "with_left_out", lambda config, *_: config)
             patch.setattr(resolve, "overlap_lines", lambda *_, has_begun: [])
         first = runs.config(corpus, INSIDE.replace("texts", str(corpus)))
+    remember_places(first)
     runs.save(first, 6)
     second, _ = runs.resume(corpus, validation)
     assert second.checkpoint.first_sample == 48 and runs.samples(second, 6, 9) == runs.samples(first, 6, 9)
+
+
+def test_a_repeated_command_of_an_earlier_release_continues_on_the_same_tokens(monkeypatch) -> None:
+    command = ["run_id=a-run", "data.source=texts", INSIDE, "checkpoint.url=kept", "layout.stages=2"]
+
+    def started():
+        return with_store(resolve_data(with_absolute_paths(load_for("simulate", None, command))), print)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(resolve, "with_left_out", lambda config, *_: config)
+        patch.setattr(resolve, "overlap_lines", lambda *_, has_begun: [])
+        first = started()
+    runs.save(replace(first, checkpoint=replace(first.checkpoint, has_former_defaults=True)), 6)
+    second = started()
+    assert second.checkpoint.resume and second.data.fingerprint == first.data.fingerprint
 
 
 def test_a_site_keeps_the_tokens_of_an_earlier_releases_invitation(monkeypatch) -> None:
