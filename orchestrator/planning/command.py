@@ -87,11 +87,11 @@ def make_plan(
     speed = partial(costs.mean_flops_per_s, config.layout.stages)
     bf16 = config.local.compute_type(config.model.dtype, has_bf16=True) == "bf16"
     listed = read_participants(participants, speed, bf16=bf16) if participants else None
-    profile = {}
-    if listed and given is not None and "mesh.profile" not in given and span_the_internet(listed):
-        config = with_default_codec(replace(config, mesh=replace(config.mesh, profile="wan")), given)
-        profile = {"mesh.profile": "wan"}
     kept = {key for argument in arguments for key in from_argument(argument)}
+    profile = {}
+    if listed and given is not None and "mesh.profile" not in {*kept, *given} and span_the_internet(listed):
+        config = _over_the_internet(config, {*kept, *given})
+        profile = {"mesh.profile": "wan"}
     in_bf16 = read_participants(participants, speed) if participants and not bf16 else None
     measured = partial(measured_flops, costs.model, config.train.seq_len)
     # A founding gives each stage at least the replicas that the labs have asked for.
@@ -105,6 +105,13 @@ def make_plan(
     if not participants:
         return plan
     return replace(plan, ignored=list(unused_settings(plan, written_settings(participants))), assumed=profile)
+
+
+def _over_the_internet(config: RunConfig, given: Collection[str]) -> RunConfig:
+    """Return the config that the same settings give with `mesh.profile=wan`."""
+    wan = replace(config, mesh=replace(config.mesh, profile="wan"))
+    has_default_codec = with_default_codec(config, given).codec == config.codec
+    return with_default_codec(wan, given) if has_default_codec else wan
 
 
 def plan_json(plan: RunPlan, notify: Notify = silent) -> dict[str, Any]:

@@ -1,9 +1,13 @@
 """With the default settings, a run is exact, removes a faulty replica, and never finishes with a spoiled model."""
 
+import json
+from pathlib import Path
+
 import pytest
 
 import tessera
 from actors.shards.cheats import Cheater
+from orchestrator.cli.main import main
 
 pytestmark = pytest.mark.slow
 
@@ -90,3 +94,12 @@ def test_a_small_difference_convicts_only_if_it_recurs(passes, expected, monkeyp
     monkeypatch.setattr(Cheater, "_distort", lambda self, values, is_gradient: values * next(factors, 1.0))
     _, findings = simulate({"consensus.check_share": 1, "train.steps": 5}, ["lie stage-0/0 noise at step 1"])
     assert findings == expected
+
+
+def test_over_the_internet_a_wide_model_is_a_plain_llama_and_the_start_names_the_rounding(capsys):
+    wide = {"model.hidden_size": 256, "mesh.profile": "wan", "layout.replicas": 1, "train.steps": 1}
+    result = tessera.testing.simulate(None, TINY | wide | {"data.source": "text.txt"}, progress=True)
+    assert capsys.readouterr().out.count("rounded to 8 bits") == 1
+    assert main(["export", result.checkpoint, "exported"]) == 0
+    exported = json.loads(Path("exported/config.json").read_text())
+    assert exported["model_type"] == "llama" and "auto_map" not in exported

@@ -10,10 +10,12 @@ import pytest
 
 from actors.shards.memory_fit import participant_memory
 from orchestrator.cli.main import main
-from orchestrator.config.loading import load
+from orchestrator.config.loading import given_keys, load
+from orchestrator.planning.command import make_plan
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
+from orchestrator.planning.plan_text import best_settings
 from orchestrator.planning.run_plan import configured_run, setting_changes
 from orchestrator.run.participants.specs import initial_specs
 from sharding.plan.partition import partition
@@ -120,6 +122,21 @@ def test_transform_costs_only_the_stages_at_its_boundary_more_sums_and_fewer_byt
     stages = partition(plain.model, 3)
     assert [mixed.gradient_bytes(one) - plain.gradient_bytes(one) for one in stages] == [0, 8 * 27_490, 8 * 27_490]
     assert [mixed.of(one).sent < plain.of(one).sent for one in stages] == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("link", "codec"),
+    [
+        ("up_mbps: 20, round_trip_ms: 40", "quantized"),
+        ("up_mbps: 10000, down_mbps: 10000, round_trip_ms: 0.2", "dense"),
+    ],
+)
+def test_a_plan_has_the_codec_of_the_run_that_its_settings_start(link, codec, tmp_path) -> None:
+    people = tmp_path / "people.yaml"
+    people.write_text(f"- {{name: node, count: 3, tokens_per_s: 100, {link}}}\n")
+    found = make_plan(load(None, SMALL), str(people), 0, SMALL, given_keys(None, SMALL))
+    assert found.chosen.codec == load(None, [*SMALL, *best_settings(found).split()]).codec
+    assert found.chosen.codec.name == codec
 
 
 def test_the_plan_of_an_open_run_starts_only_the_founders(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
