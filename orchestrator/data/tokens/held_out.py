@@ -13,6 +13,7 @@ from orchestrator.data.corpus.pairs import PAIR_FIELD
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.tokens.id_writing import text_of
 
 
 def held_out_identities(config: DataConfig) -> list[str]:
@@ -58,4 +59,5 @@ def _rows(documents: Iterable[Document], config: DataConfig) -> Iterator[tuple[D
 
 
 def _hash(row: tuple[Document, ...]) -> str:
-    return digest(*(bytes(document).strip() for document in row))
+    """Only what is said counts: a copy of a conversation may have further keys."""
+    return digest(*(text_of(document).strip() for document in row))

@@ -83,6 +83,12 @@ def test_a_file_of_token_ids_is_left_out() -> None:
     assert OpenTokens(config.data, config.train)().description.tokens == 2000
 
 
+def test_a_copy_of_a_conversation_with_a_further_key_is_left_out() -> None:
+    turns = [{"role": "user", "content": "What is 1 + 1?", "id": 7}, {"role": "assistant", "content": "It is 2."}]
+    held = write_rows("held.jsonl", [{"messages": turns}])
+    assert documents(f"data.source={write_rows('chats.jsonl', CHATS)}", f"data.validation={held}") == [199, 1]
+
+
 def test_a_pair_is_left_out_whole() -> None:
     write_pairs(Path("pairs.jsonl"), 20)
     Path("held.jsonl").write_text("".join(Path("pairs.jsonl").read_text().splitlines(keepends=True)[:4]))
