@@ -18,6 +18,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.run.preparation.pretrained_start import pinned
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.continued_config import load_for
 from tests.integration.tuning import write_base
@@ -94,6 +95,13 @@ def test_a_lesson_of_three_lines_is_that_of_the_shipped_club():
     assert found.lesson.ordinary and found.lesson.similar
     club = resolve_data(with_absolute_paths(load(str(RUN_CONFIGS / "club.yaml"), [*LAYOUT, BASE])))
     assert (own.model, own.optimizer, own.train, own.data) == (club.model, club.optimizer, club.train, club.data)
+
+
+def test_a_later_host_of_a_club_gets_the_defaults_of_the_first():
+    first = load(None, [*LAYOUT, BASE, TEACH, "mesh.hosted=true"])
+    model = {f"model.{name}": value for name, value in vars(pinned(first).model).items()}
+    later = load(None, [*LAYOUT, TEACH, "mesh.hosted=true"], layers=[model])
+    assert (later.optimizer, later.train, later.data.ordinary) == (first.optimizer, first.train, first.data.ordinary)
 
 
 def test_a_lesson_whose_rows_hold_no_ordinary_conversation_is_refused():
