@@ -43,7 +43,9 @@ def _with_config(check: Check) -> Callable[[Work], Handler]:
     def decorate(work: Work) -> Handler:
         @wraps(work, assigned=("__name__", "__qualname__", "__doc__"))
         def handler(options: argparse.Namespace, console: Console) -> int:
-            config = load_for(getattr(options, "command", ""), options.config, options.set, offline=options.dry_run)
+            command = getattr(options, "command", "")
+            follows = getattr(options, "routes", "")
+            config = load_for(command, options.config, options.set, offline=options.dry_run, follows=follows)
             if getattr(options, "verbose", False):
                 config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
             if options.dry_run:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -50,6 +51,7 @@ INHERITED = (
 OF_A_MACHINE = ("data.cache", "data.urls_only", "local.offload_dir", "layout.majority_cuts")
 FOUND_AT_START = ("model.vocab_size", "model.separator_id", "model.trained_tokens", "model.revision", "data.splits")
 SOURCES = ("data.source", "data.mix")
+FOLLOWED = ("codec.name", "optimizer.beta2", "averaging.outer_lr", "train.validate_every")
 FORMER = "checkpoint.has_former_defaults"
 _CHOICE = ("checkpoint.resume", "checkpoint.url", "checkpoint.resume_commit", "checkpoint.resume_timeline")
 
@@ -62,8 +64,12 @@ def load_for(
     layers: Sequence[Mapping[str, Any]] = (),
     warn: Callable[[str], object] | None = None,
     offline: bool = False,
+    follows: str = "",
 ) -> RunConfig:
-    """Return the config of a command, given the sources of `load`. `offline` reads no bucket. Raises ConfigError."""
+    """Return the config of a command, given the sources of `load`. Raises ConfigError.
+
+    `offline` reads no bucket. `follows` is the output folder of a run that the reference repeats.
+    """
     written = written_settings(path, arguments, layers)
     loaded = partial(load, path, arguments, layers=layers)
     asked = typed(OldSettings().with_new_values(plain_values(written, _CHOICE))).checkpoint
@@ -81,11 +87,23 @@ def load_for(
             inherited = _continued(with_places(inherited, url), written, url)
             break
     chosen = {key for key, value in inherited.items() if value != settings()[key].default}
-    defaults = command_defaults(command, {*written, *chosen}) | verbatim(inherited)
+    defaults = command_defaults(command, {*written, *chosen}) | verbatim(_followed(follows, written) | inherited)
     config = loaded(warn=warn, defaults=defaults)
     if not asked.resume and command in ("train", "simulate") and (former := _former_defaults(config, written)):
         return loaded(warn=lambda text: None, defaults=defaults | verbatim(former))
     return config
+
+
+def _followed(folder: str, written: Given) -> Given:
+    """Return the values that a run had for the settings whose defaults differ between releases."""
+    if not folder:
+        return {}
+    names_codec = any(key.startswith("codec.") for key in written)
+    keys = [key for key in FOLLOWED if not (names_codec and key == "codec.name")]
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # the reference says what the folder lacks
+        sections = json.loads((Path(folder).expanduser() / "report.json").read_bytes())["config"]
+        return {key: sections[key.partition(".")[0]][key.partition(".")[2]] for key in keys}
+    return {}
 
 
 def _stored(manifest: Manifest) -> Given:
