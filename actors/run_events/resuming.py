@@ -18,8 +18,8 @@ class StepsGivenUp(RunEvent):
     settings: str
     """The arguments that resume from the later checkpoint."""
     template = (
-        "going back to step {commit} gives up {steps} ({checkpoint}). To keep them, stop now, start once with "
-        "`{settings}`, and from then on without checkpoint.resume_timeline and checkpoint.resume_commit"
+        "going back to step {commit} gives up {steps} ({checkpoint}). To keep them, stop now and start with "
+        "`{settings}`"
     )
 
 

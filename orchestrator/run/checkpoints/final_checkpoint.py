@@ -60,7 +60,7 @@ def show_checkpoint(
         say_model(console, f"The same command {again}.")
         return True
     if not has_store(config):
-        say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))
+        say_model(console, _not_kept(config, events))
         return problem is None or not finished or not config.site.manages
     try:
         last = last_checkpoint(Store.open(url), config.run_id)
@@ -158,15 +158,15 @@ def _because(problem: str | None) -> str:
     return f", because {problem.rstrip('.')}" if problem else ""
 
 
-def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
+def _not_kept(config: RunConfig, events: Sequence[Event]) -> str:
     """Return the line of a run without a store."""
     if not config.site.manages and config.checkpoint.is_sealed and config.checkpoint.url:
         return f"The model is sealed in {config.checkpoint.url}. Only its trustees can open it."
     known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
     if known or not config.site.manages:
-        there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"
+        there = f"has a checkpoint of step {known[-1]}" if known else "keeps it"
         return f"The model is not kept on this machine. The run's owner {there}."
-    return f"The model {tense} kept. To keep it, set checkpoint.url to a bucket or a folder that all machines share."
+    return "The model is not kept on this machine. The sites with a checkpoint.url keep it."
 
 
 def _how_to_continue(config: RunConfig, url: str, *, begins_anew: bool) -> str:

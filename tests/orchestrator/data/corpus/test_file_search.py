@@ -73,7 +73,7 @@ def test_patterns_match_as_in_a_shell(tmp_path: Path) -> None:
 
 
 def test_an_empty_source_is_refused() -> None:
-    with pytest.raises(DataError, match=r"data\.source is empty; name a corpus"):
+    with pytest.raises(DataError, match=r"data\.source is empty; name the data"):
         texts("")
 
 
