@@ -18,7 +18,7 @@ from orchestrator.config.sized_model import BYTE_IDS, sized_model
 from orchestrator.trial.scale import Scale, multiple_of_8, small_model, trained_interval
 from sharding.codecs.coefficients.table_size import LISTED
 from sharding.codecs.formats import BF16_BITS, Direction, message_format, sent_channels
-from sharding.config import ModelConfig, OptimizerConfig
+from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.plan.optimizer_traits import INNER, outer_traits, traits
 
 RATES = {name: rate for name in INNER if (rate := traits(OptimizerConfig(name=name)).unit_rate)}
@@ -202,11 +202,12 @@ def _boundaries(config: RunConfig, scale: Scale) -> dict[str, Any]:
     if config.codec.custom_name:  # its options decide what it sends
         codec["ratio"] = config.codec.ratio
     codec["predicted_ids"] = _predicted_ids(config, scale)
+    schedule = {name: getattr(config.averaging, name) for name in CODEC_SCHEDULE}
     return {
         "model": {"subspace": channels if model.subspace else 0},
         "layout": {"stages": scale.stages, "layers_per_stage": [scale.layers // scale.stages] * scale.stages},
         "codec": codec,
-        "averaging": {name: getattr(config.averaging, name) for name in CODEC_SCHEDULE},
+        "averaging": schedule | {"outer_lr": AveragingConfig.outer_lr},  # the interval is only the codec's here
     }
 
 

@@ -29,13 +29,16 @@ from orchestrator.trial.scale import Scale
 from orchestrator.trial.text import TrialText
 from orchestrator.trial.training import ExactModel, train_arm
 from orchestrator.trial.tuning import Train
+from sharding.config import INT8
 from tessera.registry import in_this_process
 
 
 def key_of(arm: Arm) -> tuple[str, list[str]]:
     """Return an arm's name and settings in the cache. Arms with equal settings share one training."""
     kind = next(filter(arm.label.startswith, EXAMPLES), str(arm.role))
-    return kind, [f"{key}={value}" for key, value in differing_settings(RunConfig(), arm.config).items()]
+    # The stored keys name every codec but that of 8 bits. A trial neither checks work nor writes checkpoints.
+    unnamed = RunConfig(codec=INT8, consensus=arm.config.consensus, checkpoint=arm.config.checkpoint)
+    return kind, [f"{key}={value}" for key, value in differing_settings(unnamed, arm.config).items()]
 
 
 def finished(cache: ResultCache, arms: Mapping[str, Arm]) -> dict[str, Trained]:
