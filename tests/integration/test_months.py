@@ -252,7 +252,8 @@ def test_the_world_finds_unfinished_checkpoints_that_are_never_deleted():
 
 def test_the_world_finds_a_sleeper_whose_inner_steps_are_held_against_it():
     incidents = (Incident(Trouble.SLEEP, 11, (1,), 40), Incident(Trouble.POWER_CUT, 11, (0,), 20))
-    story = Story(0, (1, 1), BUCKET | {Feature.LOCAL_STEPS, Feature.CHECKS}, incidents, "home.yaml")
+    # Without a second replica, nothing is signed that could be held against it.
+    story = Story(0, (1, 2), BUCKET | {Feature.LOCAL_STEPS, Feature.CHECKS}, incidents, "home.yaml")
     assert play(story).step >= 18
     with planted("sleeper"), pytest.raises(Stalled):
         play(story)
