@@ -110,7 +110,7 @@ def reference(
         loaded = _with_free_folder(loaded, "-reference")
         return run_reference_command(loaded, "tessera.testing.reference()", console, watch, followed)
 
-    return _run(train, _settings(config, overrides), callbacks, progress)
+    return _run(train, _settings(config, overrides) | {"follows": followed}, callbacks, progress)
 
 
 @contextlib.contextmanager
@@ -161,12 +161,12 @@ def _run(
     return result
 
 
-def _prepared(path: str | None, layers: list[Mapping[str, Any]], arguments: list[str]) -> RunConfig:
+def _prepared(path: str | None, layers: list[Mapping[str, Any]], arguments: list[str], follows: str = "") -> RunConfig:
     """Return the config with its parts, and without the outputs that need Ray, a port or another process."""
     from orchestrator.saved.continued_config import load_for
     from tessera.own_parts import prepared
 
-    config = prepared(load_for("simulate", path, arguments, layers=layers, warn=_warn))
+    config = prepared(load_for("simulate", path, arguments, layers=layers, warn=_warn, follows=follows))
     telemetry = dataclasses.replace(
         config.telemetry, wandb="disabled", ray_metrics=False, live_page=False, progress="lines"
     )

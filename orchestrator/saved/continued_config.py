@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from actors.participant.storage.state_dir import owner_folder
 from checkpoint.catalog import newest_good
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
@@ -50,6 +51,7 @@ INHERITED = (
 """The other settings say where a command runs, whom it calls, which code it runs, or which faults it tries."""
 OF_A_MACHINE = ("data.cache", "data.urls_only", "local.offload_dir", "layout.majority_cuts")
 FOUND_AT_START = ("model.vocab_size", "model.separator_id", "model.trained_tokens", "model.revision", "data.splits")
+OF_AN_OPEN_RUN = ("public.", "layout.reserved_stages", "layout.holders", "averaging.flowing")
 SOURCES = ("data.source", "data.mix")
 FOLLOWED = ("codec.name", "optimizer.beta2", "averaging.outer_lr", "train.validate_every")
 FORMER = "checkpoint.has_former_defaults"
@@ -83,6 +85,8 @@ def load_for(
         with contextlib.suppress(ValueError):
             manifest, _ = choose_checkpoint(Store.open(url), asked, frozenset())
             inherited = _stored(manifest)
+            if not ("mesh.invitation_dir" in written or _is_own(manifest)):  # nobody else's checkpoint opens a door
+                inherited = {key: value for key, value in inherited.items() if not key.startswith(OF_AN_OPEN_RUN)}
         if inherited:
             inherited = _continued(with_places(inherited, url), written, url)
             break
@@ -104,6 +108,13 @@ def _followed(folder: str, written: Given) -> Given:
         sections = json.loads((Path(folder).expanduser() / "report.json").read_bytes())["config"]
         return {key: sections[key.partition(".")[0]][key.partition(".")[2]] for key in keys}
     return {}
+
+
+def _is_own(manifest: Manifest) -> bool:
+    """Whether this account has the owner's key of a checkpoint's run. That of an open run outlives it."""
+    with contextlib.suppress(ValueError):
+        return (owner_folder(manifest.run) / "owner.key").exists()
+    return False
 
 
 def _stored(manifest: Manifest) -> Given:

@@ -8,6 +8,7 @@ import pytest
 import tessera
 from actors.shards.cheats import Cheater
 from orchestrator.cli.main import main
+from tests.integration.tuning import write_base
 
 pytestmark = pytest.mark.slow
 
@@ -103,3 +104,14 @@ def test_over_the_internet_a_wide_model_is_a_plain_llama_and_the_start_names_the
     assert main(["export", result.checkpoint, "exported"]) == 0
     exported = json.loads(Path("exported/config.json").read_text())
     assert exported["model_type"] == "llama" and "auto_map" not in exported
+
+
+@pytest.mark.parametrize("settings", [{"model.lora_dropout": 0.5}, {"model.frozen": "nf4"}], ids=str)
+def test_honest_replicas_of_a_fine_tuning_agree(settings):
+    write_base(hidden_size=64, intermediate_size=128)
+    findings = Findings()
+    given = {key: value for key, value in TINY.items() if not key.startswith("model.")} | settings
+    given |= {"model.pretrained": "base", "model.lora_rank": 4, "data.source": "text.txt", "train.steps": 4}
+    given |= {"consensus.check_share": 1, "local.overrides": [{"who": "stage-1/0", "dtype": "bf16"}]}
+    assert tessera.testing.simulate(None, given, callbacks=[findings]).outcome == "finished"
+    assert findings.kinds == []

@@ -1,5 +1,6 @@
 """Every training keeps its model, and a resume takes the settings that the user does not name from its checkpoint."""
 
+import dataclasses
 import json
 import shutil
 from pathlib import Path
@@ -8,6 +9,10 @@ import pytest
 import yaml
 
 import tessera
+from actors.participant.storage.state_dir import owner_folder
+from actors.transport.security.identity import Owner
+from checkpoint.format.manifest import parse_manifest
+from orchestrator.saved.continued_config import load_for
 from tessera import ConfigError, StopRun
 from tessera.testing import simulate
 
@@ -108,3 +113,21 @@ def test_a_simulation_does_not_depend_on_one_that_was_stopped():
 def test_keep_model_is_ignored_with_one_sentence():
     with pytest.warns(UserWarning, match="Remove checkpoint.keep_model, which is ignored: every training keeps"):
         assert simulate(OWN, ["checkpoint.keep_model=false"]).checkpoint
+
+
+def test_only_the_owner_of_an_open_run_takes_over_its_door():
+    first = simulate(OWN)
+    (path,) = Path(first.checkpoint).glob("t*/manifest.json")
+    manifest = parse_manifest(path.read_bytes())
+    saved = yaml.safe_load(manifest.config)
+    saved["layout"]["reserved_stages"] = [-1]
+    saved["public"]["page"] = "s3://theirs/page"
+    path.write_bytes(dataclasses.replace(manifest, config=yaml.safe_dump(saved)).to_bytes())
+
+    def door():
+        config = load_for("train", None, [f"checkpoint.resume={first.checkpoint}"])
+        return config.layout.reserved_stages, config.public.page
+
+    assert door() == ([], "")
+    Owner.load_or_create(owner_folder(manifest.run))
+    assert door() == ([-1], "s3://theirs/page")
