@@ -104,6 +104,8 @@ class CheckpointConfig:
     applied_choice: str = ""
     """How the run's command goes back or skips. A repeated command finds it in the newest checkpoint, and does not do
     that again. The launcher sets it."""
+    named: list[str] = field(default_factory=list, hash=False)
+    """The settings that a command with `resume` has named. The others change with each checkpoint that it finds."""
     keeps_data: bool = False
     """Whether the data's files were taken from the resumed checkpoint's settings, and so must be the same."""
     has_former_defaults: bool = False

@@ -243,6 +243,7 @@ def as_settings(config: RunConfig) -> dict[str, Any]:
         values["train"] |= {"steps": "auto", "auto_steps": False}
     values["layout"]["auto_share"] = False  # the command sets it again
     values["data"]["lengthens_rows"] = False
+    values["checkpoint"] |= {"named": [], "keeps_data": False}
     for key in RESULTS:
         section, name = key.split(".")
         if values[section][name] == settings()[key].default:

@@ -22,7 +22,7 @@ _RESULTS = {
     "data": "fingerprint tokenizer_hash num_ids kept_tokens earlier_holdout left_out lengthens_rows",
     "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers pinned "
     "resumed_losses resumed_skips continued spared admitted club earlier_owners copies is_restart applied_choice "
-    "is_own_folder keeps_data has_former_defaults admission",
+    "is_own_folder named keeps_data has_former_defaults admission",
     "codec": "calibration_steps source_hash description",
     "optimizer": "source_hash description",
     "averaging": "outer_hash outer_description",

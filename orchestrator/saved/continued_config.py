@@ -92,6 +92,8 @@ def load_for(
             break
     chosen = {key for key, value in inherited.items() if value != settings()[key].default}
     defaults = command_defaults(command, {*written, *chosen}) | verbatim(_followed(follows, written) | inherited)
+    if asked.resume:
+        defaults["checkpoint.named"] = sorted(written)
     config = loaded(warn=warn, defaults=defaults)
     if not asked.resume and command in ("train", "simulate") and (former := _former_defaults(config, written)):
         return loaded(warn=lambda text: None, defaults=defaults | verbatim(former))

@@ -12,6 +12,7 @@ import tessera
 from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Owner
 from checkpoint.format.manifest import parse_manifest
+from orchestrator.run.local.orphans import command_settings
 from orchestrator.saved.continued_config import load_for
 from tessera import ConfigError, StopRun
 from tessera.testing import simulate
@@ -108,6 +109,17 @@ def test_a_simulation_does_not_depend_on_one_that_was_stopped():
 
     first, second = (simulate(OWN, ["train.steps=9"], callbacks=stop) for _ in range(2))
     assert first.losses == second.losses and first.checkpoint != second.checkpoint
+
+
+def test_a_line_that_starts_and_continues_is_the_same_command_once_it_has_a_checkpoint():
+    line = ["checkpoint.url=kept", "checkpoint.resume=kept"]
+
+    def known_as(*arguments):
+        return command_settings(load_for("train", None, [*line, *arguments], layers=[OWN]))
+
+    before = known_as()
+    simulate(OWN, line)
+    assert known_as() == before != known_as("optimizer.beta1=0.5")
 
 
 def test_keep_model_is_ignored_with_one_sentence():

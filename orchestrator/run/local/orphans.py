@@ -26,12 +26,15 @@ def command_settings(config: RunConfig) -> dict[str, str]:
     if site.returns or not site.trains or config.faults or config.churn or config.ray.address == SLURM:
         return {}
     hashes = {}
+    named = config.checkpoint.named
     for section, values in as_dict(config).items():
         if section in DRIVER_SECTIONS or not isinstance(values, dict):
             continue
         for name, value in values.items():
-            text = json.dumps(value, sort_keys=True, default=str)
-            hashes[f"{section}.{name}"] = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+            key = f"{section}.{name}"
+            is_stored = bool(named) and key not in named  # the first start may not have had a checkpoint yet
+            text = "" if is_stored else json.dumps(value, sort_keys=True, default=str)
+            hashes[key] = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
     return hashes
 
 
