@@ -151,7 +151,7 @@ def test_the_reference_equals_the_plain_loop_and_validates_with_the_same_masks(c
 def test_the_reference_of_local_steps_equals_the_plain_loop(comparison):
     """A single replica whose rounds end with their own weights takes plain steps, if no stage clips by itself."""
     outer = ("averaging.interval=2", "averaging.growth=0", "averaging.outer_lr=1", "averaging.outer_momentum=0")
-    config = comparison.config("adamw", *outer, "layout.stages=1")
+    config = comparison.config("adamw", *outer, "layout.stages=1", "optimizer.beta2=0.95")
     learner = ReplicatedModel(config, regular_routes(config))
     steps = []
     train_steps(learner, config.optimizer, config.train, comparison.tokens, steps.append, config.codec_steps)

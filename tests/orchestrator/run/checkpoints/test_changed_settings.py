@@ -115,7 +115,7 @@ def test_an_unchanged_run_resumes_without_a_word(corpus: Path) -> None:
         ("train.seed=7", r"train\.seed=7 \(was 0\): the samples come in another order"),
         ("train.steps=80", r"train\.steps=80 \(was 40\): the learning rate follows"),
         ("model.dtype=bf16", r"model\.dtype=bf16 \(was fp32\): the parameters are converted"),
-        ("codec.name=transform", r"\(was quantized\): with `transform` above 6x, a model depends on its boundaries"),
+        ("codec.name=transform", r"\(was dense\): with `transform` above 6x, a model depends on its boundaries"),
     ],
 )
 def test_a_setting_that_may_differ_is_told_with_both_values(corpus: Path, setting: str, sentence: str) -> None:
