@@ -24,6 +24,7 @@ from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.hosting.folder.host_record import FILE, is_stray
 from orchestrator.hosting.folder.lab_seats import free_seat
 from orchestrator.joining.last_join import last_join
+from orchestrator.migrations.setting_names import RETIRED
 
 SOURCES = {"data.source", "data.mix"}
 OF_A_LAB = ("local.", "limits.", "mesh.proxy", "data.source", "data.mix", "data.validation", "data.tokenizer")
@@ -40,7 +41,8 @@ def remember_files(folder: Path, from_files: Mapping[str, Any]) -> None:
 def _stored_settings(path: Path) -> dict[str, Any]:
     """Return the settings that PyYAML has written, with the types that it has given to options."""
     read_config_file(str(path))  # it says what is wrong with a damaged file
-    return from_mapping(yaml.safe_load(read_yaml_text(path)), f"The config file {path}")
+    stored = from_mapping(yaml.safe_load(read_yaml_text(path)), f"The config file {path}")
+    return {key: value for key, value in stored.items() if key not in RETIRED}
 
 
 @dataclass(frozen=True)
@@ -147,7 +149,7 @@ def hosting_labs_folder(run_id: str) -> Path | None:
 
 def _with_settings(words: Sequence[str], settings: Sequence[str]) -> tuple[str, list[str]]:
     _, ticket, *earlier = words
-    keys = {one.partition("=")[0] for one in settings}
+    keys = {one.partition("=")[0] for one in settings} | RETIRED.keys()
     if keys & SOURCES:  # either one replaces both
         keys |= SOURCES
     return ticket, [*(one for one in earlier if one.partition("=")[0] not in keys), *settings]

@@ -24,7 +24,7 @@ def trained_config(arguments, monkeypatch):
         configs.append(load(*given, **named))
         raise ModelNeededError
 
-    monkeypatch.setattr("orchestrator.config.pretrained._model_settings", lambda config: {})
+    monkeypatch.setattr("orchestrator.config.pretrained._model_settings", lambda config: {"model.max_positions": 2048})
     monkeypatch.setattr(one_process_club, "load", load_and_stop)
     parser = argparse.ArgumentParser()
     command.options(parser)

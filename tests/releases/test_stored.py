@@ -44,6 +44,7 @@ from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.saved.continued_config import load_for
 from orchestrator.telemetry.report.report import Report
 from tests.releases.conftest import FOLDER, only
 from tests.sharding.support.engines import build_engine
@@ -54,7 +55,7 @@ FIRST = "h0000-c0000000003"
 
 def resolved(*settings: str, events: list | None = None) -> RunConfig:
     """Return the config that `tessera simulate --config run.yaml` gives its participants."""
-    config = resolve_config(with_absolute_paths(load("run.yaml", settings)))
+    config = resolve_config(with_absolute_paths(load_for("", "run.yaml", settings)))
     return resolve_checkpoint(config, ([] if events is None else events).append)
 
 

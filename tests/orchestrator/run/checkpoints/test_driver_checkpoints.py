@@ -78,6 +78,7 @@ def test_a_first_loss_far_above_that_of_the_checkpoint_leads_to_the_one_before(
         def wait_for_end() -> str:
             check_commit(dataclasses.replace(next(commits(1, [])), step=first_commit, loss=losses[first_commit]))
             check_commit(dataclasses.replace(next(commits(1, [])), step=first_commit + 1, loss=99.0))
+            save(Store.open(scene.launched[-1].checkpoint.url), CheckpointId(1, 100), run="x")
             return "finished"
 
         return types.SimpleNamespace(wait_for_end=wait_for_end)
