@@ -67,6 +67,7 @@ class Scaling:
 
 
 @lru_cache(maxsize=16)
+@torch.inference_mode(False)  # training may get the tables that an answer has made
 def rotary_tables(
     tokens: int, head_size: int, theta: float, device: torch.device, scaling: Scaling | None = None
 ) -> tuple[Tensor, Tensor]:

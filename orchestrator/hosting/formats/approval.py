@@ -74,7 +74,8 @@ def unapproved_keys(approved: Terms, notice: Notice) -> list[str]:
     keys = sorted(key for key in {*terms, *approved} if terms.get(key) != approved.get(key))
     if notice.version == 1:
         return keys
-    free = (*_OF_ITS_LENGTH, *["optimizer.warmup_steps"] * bool(terms.get("train.auto_warmup")))
+    follows = terms.get("train.auto_warmup") or terms.get("optimizer.schedule") == "constant"
+    free = (*_OF_ITS_LENGTH, *["optimizer.warmup_steps"] * bool(follows))
     return [key for key in keys if key.startswith(_KEPT_BY_A_CONTINUATION) and key not in free]
 
 

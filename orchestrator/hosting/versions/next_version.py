@@ -43,6 +43,7 @@ from orchestrator.run.preparation.replaced_settings import dropped_from_lesson
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.changed_settings import saved_holdout, saved_settings
 from orchestrator.saved.saved_tokenizer import FILE, load_tokenizer, save_tokenizer
+from sharding.config import OptimizerConfig
 
 OF_ONE_VERSION = (
     "optimizer.",
@@ -142,12 +143,22 @@ class NextVersion:
         config = replace(
             config,
             train=replace(config.train, steps=before + steps),
-            optimizer=replace(config.optimizer, schedule_start=before),
+            optimizer=self._schedule(config.optimizer, parent, before),
         )
         config = self._answering(self._resumed(config, parent))
         check(config)
         changes = self._changes(config, parent, version)
         return config, replace(version, first_commit=parent.id.commit, steps=steps, changes=changes)
+
+    def _schedule(self, optimizer: OptimizerConfig, parent: Manifest, before: int) -> OptimizerConfig:
+        """Each version has a schedule of its own. But a constant rate that was reached needs no second warm-up."""
+        saved = saved_settings(parent)["optimizer"]
+        is_constant = saved["schedule"] == optimizer.schedule == "constant"
+        is_same = (saved["name"], saved["lr"]) == (optimizer.name, optimizer.lr)
+        is_reached = before >= saved["schedule_start"] + saved["warmup_steps"]
+        if is_constant and is_same and is_reached and "optimizer.warmup_steps" not in self.changed:
+            optimizer = replace(optimizer, warmup_steps=0)
+        return replace(optimizer, schedule_start=before)
 
     @property
     def _store(self) -> Store:

@@ -122,3 +122,9 @@ def test_a_block_adds_to_the_residual_stream() -> None:
     assert torch.allclose(block(x), after) and not torch.allclose(after, x)
     torch.nn.init.normal_(block.ffn.down.weight)
     assert torch.allclose(block(x), after + block.ffn(block.ffn_norm(after)))
+
+
+def test_rotary_tables_that_an_answer_has_made_can_be_trained_with() -> None:
+    with torch.inference_mode():
+        tables = rotary_tables(3, 4, 123.0, torch.device("cpu"))
+    assert not any(table.is_inference() for table in tables)
