@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from orchestrator.ledger.genesis import Genesis, fingerprint
+from orchestrator.migrations.stored_settings import as_hashed
 
 CUTS = "cuts"
 _OF_ONE_CUT = ("layout", "checkpoint", "serve")
@@ -33,7 +34,7 @@ def first_era(settings: Mapping[str, Any]) -> int:
 
 
 def _only_serves(settings: Mapping[str, Any]) -> bool:
-    """A run does not sign a section that has only defaults."""
+    """The ledger of an earlier release lacks a section that has only defaults."""
     return bool(settings.get("serve", {}).get("only"))
 
 
@@ -66,7 +67,7 @@ def is_same_training(one: Genesis, other: Genesis) -> bool:
         return False
     if _only_serves(one.settings) != _only_serves(other.settings):
         return False
-    first, second = ({k: v for k, v in x.settings.items() if k not in _OF_ONE_CUT} for x in (one, other))
+    first, second = ({k: v for k, v in as_hashed(x.settings).items() if k not in _OF_ONE_CUT} for x in (one, other))
     return (one.run_id, first) == (other.run_id, second)
 
 

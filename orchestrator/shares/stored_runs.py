@@ -26,6 +26,7 @@ from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.ledger_file import NAME, Ledger
 from orchestrator.ledger.parts import merged
 from orchestrator.ledger.serving_file import RunIdentity
+from orchestrator.migrations.stored_settings import as_hashed
 from orchestrator.output.files import Journal, placed_lines
 from orchestrator.saved.places import nearby
 from orchestrator.telemetry.report_folders import REBUILT
@@ -57,7 +58,7 @@ class StoredRun:
 
     def setting(self, section: str, name: str, default: Any = None) -> Any:
         """Return one of those that its participants have signed."""
-        return self.genesis.settings.get(section, {}).get(name, default)
+        return as_hashed(self.genesis.settings).get(section, {}).get(name, default)
 
     @property
     def trains(self) -> bool:

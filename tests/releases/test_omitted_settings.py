@@ -1,10 +1,14 @@
 """What is stored keeps its meaning and its hash, whatever the defaults are. The hashes are those of 4e959748."""
 
+from dataclasses import replace
+
 import pytest
 import yaml
 
-from orchestrator.config.loading import as_yaml, config_hash, from_yaml, load
+from orchestrator.config.loading import as_yaml, config_hash, from_yaml, load, shared_values
 from orchestrator.config.settings import settings
+from orchestrator.ledger.cuts import is_same_training
+from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.migrations.setting_names import RETIRED
 from orchestrator.migrations.stored_settings import ALWAYS_HASHED, as_hashed, completed_sections, omitted
 from orchestrator.run.participants.run_settings import flat, shared_meaning, shared_settings
@@ -93,3 +97,10 @@ def test_a_stored_config_is_completed_with_what_its_release_did():
     complete = completed_sections({"limits": {"up_mbps": 5.0}})
     assert (complete["limits"]["up_mbps"], complete["consensus"]["check_share"]) == (5.0, 0.0)
     assert from_yaml("train: {steps: 7}").codec.name == "quantized"
+
+
+def test_a_ledger_with_all_settings_is_of_the_same_training_as_one_that_leaves_some_out():
+    stored, _ = read_ledger(FOLDER / "ef80db7c")
+    whole = replace(stored, settings=shared_values(from_yaml(yaml.safe_dump(stored.settings))))
+    assert "z_loss" in whole.settings["train"].keys() - stored.settings["train"].keys()
+    assert whole.config_hash == stored.config_hash and is_same_training(whole, stored)

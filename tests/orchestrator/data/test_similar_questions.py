@@ -9,6 +9,7 @@ from pydantic import TypeAdapter
 
 from actors.interface.counted_tokens import StepSamples, plain_ids
 from actors.steps.core.shard_jobs import Purpose
+from orchestrator.config.run_config import ConfigError
 from orchestrator.data.lessons.lesson import Lesson, LessonPlan, SourceUse
 from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.scores import Scores, reported_scores, set_figures
@@ -163,5 +164,7 @@ def test_the_setting_gives_other_samples_and_a_fourth_score_and_needs_ordinary_r
     assert tokens.fingerprint != OpenTokens(config.data, replace(config.train, similar_questions=False))().fingerprint
     new = sum((tokens.validation(index)[:, 1:] >= 0).sum() for index in (0, 4))
     assert StepSamples(tokens, config.train).counted(0, Purpose.VALIDATE, 4) == 4 * new
-    odd = resolve_data(teaching(model, path, "train.similar_questions=true", "train.microbatch_size=3"))
-    assert not odd.train.similar_questions
+    odd = ("train.similar_questions=true", "train.microbatch_size=3")
+    with pytest.raises(ConfigError, match=r"needs an even train\.microbatch_size"):
+        resolve_data(teaching(model, path, *odd))
+    assert not resolve_data(teaching(model, path, *odd, "data.ordinary=[]")).train.similar_questions
