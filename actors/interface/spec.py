@@ -187,8 +187,9 @@ class ParticipantSpec(ParticipantSections):
         """Whether a commit's checkpoint has the optimizer's averages, which are two thirds of it with AdamW.
 
         A club's members keep the last one of each training for years, and the next version has a schedule of its own.
+        Only a constant rate simply goes on.
         """
-        if self.checkpoint.is_on_nodes or not self.checkpoint.keepers:
+        if self.checkpoint.is_on_nodes or not self.checkpoint.keepers or self.optimizer.schedule == "constant":
             return True
         return not (ends_early or commit >= self.codec_steps.total(self.train.steps))
 

@@ -21,6 +21,7 @@ from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.versions.version_data import empty_data_folder, with_club_validation
 from orchestrator.member_page.jobs import Jobs
 from orchestrator.member_page.page import PORT_FILE
+from orchestrator.migrations.stored_settings import omitted
 from orchestrator.reference.training import train_whole_model
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.model.stage import whole_model
@@ -139,8 +140,9 @@ def replace_lost_key(club, friend, versions):
 
 def reference_losses(home, scratch, steps):
     """Train both versions in this process, as one model with an optimizer for each. Return the second one's losses."""
-    first = resolve_data(load("club.yaml", [], defaults=DEFAULTS))
-    second = load("club.yaml", [*MORE, f"train.steps={40 + steps}", "optimizer.schedule_start=40"], defaults=DEFAULTS)
+    then = DEFAULTS | {key: omitted()[key] for key in ("model.lora_alpha", "model.lora_targets")}
+    first = resolve_data(load("club.yaml", [], defaults=then))
+    second = load("club.yaml", [*MORE, f"train.steps={40 + steps}", "optimizer.schedule_start=40"], defaults=then)
     second = resolve_data(with_club_validation(second, site_folder(home), empty_data_folder(scratch, 2)))
     whole = whole_model(first.model, first.train.seed)
     trained = {name: one for name, one in whole.named_parameters() if one.requires_grad}

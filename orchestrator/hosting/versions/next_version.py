@@ -152,8 +152,10 @@ class NextVersion:
 
     def _schedule(self, optimizer: OptimizerConfig, parent: Manifest, before: int) -> OptimizerConfig:
         """Each version has a schedule of its own. But a constant rate that was reached needs no second warm-up."""
-        saved = saved_settings(parent)["optimizer"]
-        is_constant = saved["schedule"] == optimizer.schedule == "constant"
+        settings = saved_settings(parent)
+        saved = settings["optimizer"]
+        has_state = not settings["checkpoint"]["has_former_defaults"]  # up to 0.12.0, a version had only weights
+        is_constant = has_state and saved["schedule"] == optimizer.schedule == "constant"
         is_same = (saved["name"], saved["lr"]) == (optimizer.name, optimizer.lr)
         is_reached = before >= saved["schedule_start"] + saved["warmup_steps"]
         if is_constant and is_same and is_reached and "optimizer.warmup_steps" not in self.changed:
