@@ -108,6 +108,8 @@ def test_a_club_keeps_its_best_checkpoint_on_two_disks_through_a_power_cut(night
 
     monkeypatch.setattr(ParticipantSpec, "saves_averages", saves_averages)
     run = slowly(club_spec(3, 60))
+    # The same rates. Only a version with another schedule than `constant` is stored without averages.
+    run = replace(run, optimizer=replace(run.optimizer, schedule="cosine", min_lr_ratio=1.0))
     run = replace(run, train=replace(run.train, **STOPS), checkpoint=replace(run.checkpoint, keep_last=1))
     with ClubWorld(0, (1, 1, 1), run, compute_s=0.5, trace=Trace()) as world:
         best = lowest(world)
