@@ -18,23 +18,23 @@ from functools import partial
 
 from rich.console import Console
 
-from orchestrator.simulation.life.audit import play
-from orchestrator.simulation.life.careless import CarelessPlayer, careless_life
-from orchestrator.simulation.life.labs.player import LabsPlayer
-from orchestrator.simulation.life.labs.story import OCCURRENCES as WITH_ONE_CUT
-from orchestrator.simulation.life.labs.story import labs_story
-from orchestrator.simulation.life.player import Player
-from orchestrator.simulation.life.rule_watch import RuleViolation
-from orchestrator.simulation.life.story import OCCURRENCES, life_of
-from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.simulation.months.audit import audit
-from orchestrator.simulation.months.planted import FAULTS, planted
-from orchestrator.simulation.months.story import NAMES, PAIRS, story_of
-from orchestrator.simulation.months.world import Convicted, ModelLost, MonthsWorld, Stalled
-from orchestrator.simulation.seeds import many
 from tests.integration.switching import drawn
 from tests.integration.switching import story as switching
 from tests.integration.switching.player import Player as SwitchingPlayer
+from tests.worlds.life.audit import play
+from tests.worlds.life.careless import CarelessPlayer, careless_life
+from tests.worlds.life.labs.player import LabsPlayer
+from tests.worlds.life.labs.story import OCCURRENCES as WITH_ONE_CUT
+from tests.worlds.life.labs.story import labs_story
+from tests.worlds.life.player import Player
+from tests.worlds.life.rule_watch import RuleViolation
+from tests.worlds.life.story import OCCURRENCES, life_of
+from tests.worlds.life.world import LifeWorld
+from tests.worlds.months.audit import audit
+from tests.worlds.months.planted import FAULTS, planted
+from tests.worlds.months.story import NAMES, PAIRS, story_of
+from tests.worlds.months.world import Convicted, ModelLost, MonthsWorld, Stalled
+from tests.worlds.seeds import many
 
 BROKEN = "broken_worlds"
 FAILURES: dict[type[Exception], str] = {

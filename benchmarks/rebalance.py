@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.testbed.cluster import SMALL_MODEL, bench_cluster, step_durations
 from benchmarks.testbed.verify import find_problems
 from orchestrator.scenarios.trace import read_trace
-from orchestrator.simulation.elastic.trace_replay import Replay, TraceSetting
+from tests.worlds.elastic.trace_replay import Replay, TraceSetting
 
 QUIET_STEPS = 100
 """Steps after the rebalancing in which no participant should move."""

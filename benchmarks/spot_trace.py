@@ -10,7 +10,7 @@ import random
 import sys
 
 from orchestrator.scenarios.trace import TraceLine
-from orchestrator.simulation.elastic.trace_replay import TraceSetting, trace_world
+from tests.worlds.elastic.trace_replay import TraceSetting, trace_world
 
 MACHINES = 26
 

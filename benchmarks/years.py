@@ -40,10 +40,10 @@ from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.network.asking import Network, Result
 from orchestrator.hosting.network.mail import Courier
 from orchestrator.hosting.versions.starts import next_run
-from orchestrator.simulation.life.machine import CLUB, Machine
-from orchestrator.simulation.life.player import DAY_S, Player
-from orchestrator.simulation.life.story import Chapter, Life, Plan
-from orchestrator.simulation.life.world import LifeWorld
+from tests.worlds.life.machine import CLUB, Machine
+from tests.worlds.life.player import DAY_S, Player
+from tests.worlds.life.story import Chapter, Life, Plan
+from tests.worlds.life.world import LifeWorld
 
 FILES = 3
 """New ones of each version."""

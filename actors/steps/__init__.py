@@ -8,9 +8,9 @@ To add a message:
    admitted.
 2. Handle it in a part, with `@on_message`. Timers use `@on_timer`.
 3. Say who may send it in `actors/steps/sender_rules.py`, and the shape of its tensors in `tensor_admission.py`.
-   Say what each of its fields is about in `actors/steps/field_subjects.py`.
+   Say what each of its fields is about in `tests/worlds/field_subjects.py`.
 4. A new operation of the shards is an effect (`actors/steps/core/effects.py`) with an answer (`events.py` beside it).
-   `actors/shards/shard.py` performs it, and `orchestrator/simulation/steps/shards.py` in simulations.
+   `actors/shards/shard.py` performs it, and `tests/worlds/steps/shards.py` in simulations.
 
 A member cannot prove that a neighbour has sent a value that is not finite, so its report counts only until the next
 commit, unless a founder reports a contributor. A contributor's report never counts against a founder, and gives no

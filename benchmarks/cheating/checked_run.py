@@ -23,9 +23,9 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.schedules import schedule_of
-from orchestrator.simulation.runtime.home import Home
-from orchestrator.simulation.runtime.numpy_model import FINGERPRINT, base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.runtime.numpy_model import FINGERPRINT, base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig

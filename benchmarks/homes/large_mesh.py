@@ -15,7 +15,7 @@ from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.transport.connections.profile import LinkProfile
 from actors.transport.overlay.kept_links import overlay_of
 from benchmarks.testbed.netlab.nat import FULL_CONE, PORT_RESTRICTED, SYMMETRIC
-from orchestrator.simulation.membership.nat_world import NatWorld
+from tests.worlds.membership.nat_world import NatWorld
 
 PUBLIC = ""
 SHARES = {PUBLIC: 0.10, FULL_CONE: 0.10, PORT_RESTRICTED: 0.63, SYMMETRIC: 0.17}

@@ -6,7 +6,7 @@ import dataclasses
 from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
+from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
 from sharding.plan.partition import partition
 
 STAGES = 2

@@ -13,7 +13,7 @@ from actors.shards.source_weights import SourceWeights
 from actors.shards.storage.frozen_weights import WeightChunks
 from benchmarks.large.shapes import shape_of, write_model
 from benchmarks.testbed.hub import COMMIT, NAME, serving
-from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.plan.partition import partition, stage_parameters
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.stage_tensors import stage_files

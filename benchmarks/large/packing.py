@@ -17,7 +17,7 @@ from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from benchmarks.cheating.checked_run import settings_of
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.config import ModelConfig
 from sharding.engine.engine import StageEngine
 from sharding.train_config import TrainConfig

@@ -20,10 +20,10 @@ from orchestrator.planning.command import make_plan
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.plan_text import settings
 from orchestrator.planning.run_plan import RunPlan
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.runtime import numpy_shards
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.network import Quality
+from orchestrator.testing.runtime import numpy_shards
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import AveragingConfig
 from sharding.plan.codec_steps import CodecSteps
 

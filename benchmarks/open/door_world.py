@@ -50,16 +50,16 @@ from orchestrator.run.public.files import OwnerFiles
 from orchestrator.run.public.line import PublicLine
 from orchestrator.run.public.messages import read_request
 from orchestrator.run.public.service import DoorService
-from orchestrator.simulation.kernel import Kernel
-from orchestrator.simulation.life.driver import ENDS
-from orchestrator.simulation.life.program import Program, in_background, sleep
-from orchestrator.simulation.life.system import StartsAgain
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.runtime.home import Home
-from orchestrator.simulation.seeds import parser, run_seeds
-from orchestrator.simulation.strangers.seeds import open_spec
-from orchestrator.simulation.strangers.world import OpenWorld
-from orchestrator.simulation.world import DOWN
+from orchestrator.testing.kernel import Kernel
+from orchestrator.testing.network import Quality
+from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.world import DOWN
+from tests.worlds.life.driver import ENDS
+from tests.worlds.life.program import Program, in_background, sleep
+from tests.worlds.life.system import StartsAgain
+from tests.worlds.seeds import parser, run_seeds
+from tests.worlds.strangers.seeds import open_spec
+from tests.worlds.strangers.world import OpenWorld
 
 STATE = "XDG_STATE_HOME"
 DOOR = "door.example:7480"

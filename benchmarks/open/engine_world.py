@@ -21,9 +21,9 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from benchmarks.cheating.checked_run import COMPUTE_S, MODEL, MakeEngine, SourceCode, settings_of, spec_of
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.home import Home
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig, CodecConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 

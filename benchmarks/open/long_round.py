@@ -31,9 +31,9 @@ from actors.steps.rounds.shared.cut_orders import cut_averaging, cut_plan
 from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.size import MAX_BYTES, size_of
 from actors.transport.wire.levels import NEWEST_LEVEL
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.steps.world import step_setup
+from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig
+from tests.worlds.steps.world import step_setup
 
 LOST_SHARE = 0.1
 SPEED_CHANGES = 1 / 300

@@ -20,9 +20,9 @@ from benchmarks.open.engine_world import OpenEngineWorld, open_spec
 from orchestrator.config.loading import load
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.specs import participant_spec
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.home import Home
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.runtime.faults import begin
+from orchestrator.testing.runtime.home import Home
 from sharding.codecs.base import Array
 from sharding.codecs.whole_model import Crossings
 from sharding.engine.engine import EngineSpec, StageEngine

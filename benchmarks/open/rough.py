@@ -24,10 +24,10 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.transport.wire.levels import NEWEST_LEVEL
 from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import GC_THRESHOLD, MBIT, OpenRunWorld
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.steps.open_world import Member
-from orchestrator.simulation.world import Condition
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.world import Condition
 from sharding.codecs.learning_steps import rounds_between_sums
+from tests.worlds.steps.open_world import Member
 
 HOUR_S = 3600.0
 DAY_S = 24 * HOUR_S

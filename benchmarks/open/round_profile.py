@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from orchestrator.simulation.network import Site
+from orchestrator.testing.network import Site
 
 LAB = "lab"
 DIRECTIONS = ("up", "down")

@@ -45,15 +45,15 @@ from orchestrator.planning.layouts import host_time
 from orchestrator.planning.layouts.forecasts import HANDLING_S
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
-from orchestrator.simulation.network import Quality, Site
-from orchestrator.simulation.steps.exact_model import LENGTH, Engine, FlowingModel
-from orchestrator.simulation.steps.open_world import Member, OpenStepWorld
-from orchestrator.simulation.steps.shards import ShardEffect
-from orchestrator.simulation.steps.world import HEADER_BYTES
-from orchestrator.simulation.world import Condition
+from orchestrator.testing.network import Quality, Site
+from orchestrator.testing.steps.exact_model import LENGTH, Engine, FlowingModel
+from orchestrator.testing.world import Condition
 from sharding.codecs.gradient_layout import GradientLayout
 from sharding.codecs.learning_steps import collects_sums
 from sharding.plan.memory import FP32
+from tests.worlds.steps.open_world import Member, OpenStepWorld
+from tests.worlds.steps.shards import ShardEffect
+from tests.worlds.steps.world import HEADER_BYTES
 
 MBIT = HomeConnection.of_mbps(1, 1, 0).up
 """The bytes of messages that a megabit carries."""

@@ -13,8 +13,8 @@ from orchestrator.planning.machines.known_cards import GEFORCE_SHARE
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.run.public.door import Admitted, Applicant, Door
 from orchestrator.run.public.seating import Seating
-from orchestrator.simulation.steps.open_world import Member, OpenStepWorld
-from orchestrator.simulation.world import Condition
+from orchestrator.testing.world import Condition
+from tests.worlds.steps.open_world import Member, OpenStepWorld
 
 DOOR_S = 10.0
 """The door looks at the run this often, and is asked this often."""

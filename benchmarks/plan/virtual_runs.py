@@ -16,9 +16,9 @@ from benchmarks.testbed.virtual_steps import STEPS, virtual_steps
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.network import Quality
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 
 MICROBATCHES = 12

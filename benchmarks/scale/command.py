@@ -32,8 +32,8 @@ from rich.table import Table
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from benchmarks.scale.relays import with_relays
 from benchmarks.scale.world import AVERAGING, ScaleWorld, StepCosts
-from orchestrator.simulation.membership.world import MembershipWorld
-from orchestrator.simulation.network import Quality
+from orchestrator.testing.network import Quality
+from tests.worlds.membership.world import MembershipWorld
 
 SIZES = (16, 64, 256, 1000)
 ON_PAPER = 10_000

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Set
 
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from benchmarks.homes.large_mesh import PUBLIC, draw_routers, needs_relay
-from orchestrator.simulation.membership.nat_world import NatWorld
+from tests.worlds.membership.nat_world import NatWorld
 
 # Virtual seconds in which homes leave full relays, and then those that are measured.
 MOVE_S = 10.0

@@ -23,7 +23,7 @@ from orchestrator.planning.chat_speed import pass_s
 from orchestrator.planning.layouts.forecasts import HANDLING_S
 from orchestrator.planning.machines.known_cards import GEFORCE_SHARE, GPUS
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.simulation.kernel import Kernel
+from orchestrator.testing.kernel import Kernel
 from sharding.config import ModelConfig
 from sharding.generation.batch import NO_TOKEN, Batch, BatchResult
 from sharding.generation.decoder import CachedSequence, follow

@@ -11,7 +11,7 @@ import numpy as np
 from actors.interface.spec import ParticipantSpec
 from actors.steps.core.arrays import digest
 from checkpoint.format.slices import TensorSlice
-from orchestrator.simulation.runtime.numpy_engine import Array, Arrays, Key, NumpyLoss
+from orchestrator.testing.runtime.numpy_engine import Array, Arrays, Key, NumpyLoss
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums

@@ -39,9 +39,9 @@ MODULES = {
     "orchestrator.run.checkpoints.format_1": "orchestrator.saved.format_1",
     "orchestrator.run.checkpoints.pretrained_folders": "orchestrator.saved.pretrained_folders",
     "orchestrator.run.checkpoints.saved_tokenizer": "orchestrator.saved.saved_tokenizer",
-    "orchestrator.simulation.elastic_seeds": "orchestrator.simulation.elastic.seeds",
-    "orchestrator.simulation.membership_seeds": "orchestrator.simulation.membership.seeds",
-    "orchestrator.simulation.step_seeds": "orchestrator.simulation.steps.seeds",
+    "tests.worlds.elastic_seeds": "tests.worlds.elastic.seeds",
+    "tests.worlds.membership_seeds": "tests.worlds.membership.seeds",
+    "tests.worlds.step_seeds": "tests.worlds.steps.seeds",
     "orchestrator.telemetry.format.files": "orchestrator.output.files",
     "orchestrator.telemetry.format.ranges": "orchestrator.output.ranges",
 }
@@ -86,13 +86,13 @@ MERGED = {
     "orchestrator.planning.steps.planned_step": "routes",
     "orchestrator.run.cluster.machines": "reservation",
     "orchestrator.run.participants.launcher": "answers",
-    "orchestrator.simulation.faults": "scheduled_faults",
-    "orchestrator.simulation.lies.liar": "mutation double_voter",
-    "orchestrator.simulation.membership.world": "message_sizes fault_injector",
-    "orchestrator.simulation.runtime.invariants": "liveness",
-    "orchestrator.simulation.runtime.world": "simulated_links",
-    "orchestrator.simulation.steps.invariants": "liveness",
-    "orchestrator.simulation.steps.stores": "disks checkpoint_store",
+    "orchestrator.testing.faults": "scheduled_faults",
+    "tests.worlds.lies.liar": "mutation double_voter",
+    "tests.worlds.membership.world": "message_sizes fault_injector",
+    "orchestrator.testing.runtime.invariants": "liveness",
+    "orchestrator.testing.runtime.world": "simulated_links",
+    "orchestrator.testing.steps.invariants": "liveness",
+    "orchestrator.testing.steps.stores": "disks checkpoint_store",
     "orchestrator.telemetry.incidents.arrivals": "start",
     "orchestrator.telemetry.incidents.log": "notices pauses",
     "orchestrator.telemetry.incidents.run_history": "step_times",
@@ -234,11 +234,8 @@ LIFE = {
     **{f"seams.{name}": "retired" for name in ("GUEST", "HOST", "HOSTING")},
     **{f"seams.{name}": "system" for name in ("MemoryLobby", "StartsAgain")},
 }
-"""A name below `orchestrator.simulation.life` -> the module there that has it now."""
-NAMES |= {
-    f"orchestrator.simulation.life.{old}": f"orchestrator.simulation.life.{new}.{old.partition('.')[2]}"
-    for old, new in LIFE.items()
-}
+"""A name below `tests.worlds.life` -> the module there that has it now."""
+NAMES |= {f"tests.worlds.life.{old}": f"tests.worlds.life.{new}.{old.partition('.')[2]}" for old, new in LIFE.items()}
 JOINING = {
     "cli.joining.former_contributor": "Contributor END_S",
     "joining.contributor": "MAX_FAILURES NEWS_S STEADY_S",

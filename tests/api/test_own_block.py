@@ -17,9 +17,9 @@ from orchestrator.export.generation import load_model
 from orchestrator.export.saved_model import open_saved_model
 from orchestrator.reference.training import run_reference
 from orchestrator.saved.changed_settings import changed_settings
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
-from orchestrator.simulation.runtime.real_engine import real_engine
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
+from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.kv_cache import KVCache
 from sharding.model.stage import build_stage, whole_model

@@ -7,8 +7,8 @@ import pytest
 from benchmarks.open.faulty.outcome import Verdict
 from benchmarks.open.faulty.scenes import SCENES
 from benchmarks.open.faulty.trial import Trial
-from orchestrator.simulation.faulty.bugs import all_bugs
-from orchestrator.simulation.faulty.sender import FaultySender
+from tests.worlds.faulty.bugs import all_bugs
+from tests.worlds.faulty.sender import FaultySender
 
 pytestmark = pytest.mark.slow
 BUGS = {

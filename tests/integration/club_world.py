@@ -13,9 +13,9 @@ from orchestrator.cli.club_rules import club_rules_command
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.folder.version_results import checkpoint_of
 from orchestrator.hosting.people.governance import Governance
-from orchestrator.simulation.life.player import Player
-from orchestrator.simulation.life.story import Chapter, Life, Plan
-from orchestrator.simulation.life.world import LifeWorld
+from tests.worlds.life.player import Player
+from tests.worlds.life.story import Chapter, Life, Plan
+from tests.worlds.life.world import LifeWorld
 
 
 @contextmanager

@@ -15,8 +15,8 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
 from orchestrator.run.mirror.copying import LaunchCopies, find_sources
 from orchestrator.run.mirror.disks import OwnDisk
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.integration.helpers import spec
 
 

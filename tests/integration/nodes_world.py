@@ -37,11 +37,11 @@ from orchestrator.run.elastic import observation as do
 from orchestrator.run.elastic.growth import Growth
 from orchestrator.run.elastic.observation import NodeState, Observation, ParticipantState
 from orchestrator.run.elastic.recovery import Recovery
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec, reference
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.seeds import parser, run_seeds
-from orchestrator.simulation.trace import Trace
-from orchestrator.simulation.world import DOWN
+from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec, reference
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
+from orchestrator.testing.world import DOWN
+from tests.worlds.seeds import parser, run_seeds
 
 TICK_S = 0.25
 WITHOUT_HEAD_S = 60.0

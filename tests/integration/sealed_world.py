@@ -14,9 +14,9 @@ from checkpoint.catalog import newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
 from orchestrator.ledger.genesis import Genesis, founding_text, settings_hash
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.stub_crypto import StubCrypto
+from orchestrator.testing.trace import Trace
 from orchestrator.trustee.key_folder import KeyFolder
 from orchestrator.trustee.rules import Policy
 from orchestrator.trustee.service import Trustee

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from actors.interface.serving_setup import kept_channels
 from actors.serving.events import Requested
-from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.generation.copies import CommitCopies
 from sharding.generation.engine import ServingEngine

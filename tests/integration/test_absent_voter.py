@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.runtime.faults import begin
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.integration.helpers import voters
 
 

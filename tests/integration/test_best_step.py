@@ -12,13 +12,13 @@ from checkpoint.catalog import checkpoint_ids, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
 from orchestrator.export.places import find_checkpoint
-from orchestrator.simulation.runtime import numpy_shards
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.runtime.numpy_model import CountingTokens
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime import numpy_shards
+from orchestrator.testing.runtime.numpy_model import CountingTokens
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from sharding.config import AveragingConfig
 from tests.integration.helpers import spec
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = pytest.mark.slow
 

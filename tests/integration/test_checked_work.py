@@ -11,11 +11,11 @@ from rich.console import Console
 from actors.interface.fault_schedule import Lie
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig
-from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.terminal.mesh_map import render_status
+from orchestrator.testing.runtime.numpy_engine import NumpyEngine
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import AveragingConfig
 
 pytestmark = pytest.mark.slow

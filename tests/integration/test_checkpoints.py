@@ -11,8 +11,8 @@ from actors.interface.spec import ParticipantSpec
 from checkpoint.catalog import CheckpointState, catalog, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from sharding.config import ModelConfig
 from tests.effort import some_seeds
 from tests.integration.helpers import assert_trained, committed, spec

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from checkpoint.storage.store import Store
-from orchestrator.simulation.nights.seeds import one_seed
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.trace import Trace, Violation
+from orchestrator.testing.trace import Trace, Violation
+from tests.worlds.nights.seeds import one_seed
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +73,7 @@ def test_a_checkpoint_is_on_two_disks_after_each_write(monkeypatch):
 
 
 def test_a_checkpoint_that_counts_before_it_is_copied_is_found(monkeypatch):
-    monkeypatch.setattr("orchestrator.simulation.runtime.club.KEEPERS", 1)
+    monkeypatch.setattr("tests.worlds.runtime.club.KEEPERS", 1)
     with pytest.raises(AssertionError, match="precedes its copies"):
         every_manifest_has_its_copies(monkeypatch)
 

@@ -14,11 +14,11 @@ from rich.console import Console
 from actors.participant import keeping_driver
 from actors.run_events.participant import StateDropped
 from actors.steps.core.effects import Notify
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.runtime.process_loop import ProcessKilledError
-from orchestrator.simulation.trace import Trace
 from orchestrator.telemetry.terminal.mesh_map import render_status
+from orchestrator.testing.runtime.process_loop import ProcessKilledError
+from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = pytest.mark.slow
 

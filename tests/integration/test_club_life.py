@@ -15,15 +15,15 @@ from checkpoint.admissions import Admissions
 from checkpoint.sealing.charter import machine_code
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.people.governance import Governance
-from orchestrator.simulation.life.audit import check_versions, credit, play
-from orchestrator.simulation.life.machine import CLUB
-from orchestrator.simulation.life.mishaps import data_of
-from orchestrator.simulation.life.player import Player
-from orchestrator.simulation.life.story import NO_SNAPSHOTS, ONE_CHECKPOINT, Chapter, Fault, Life, Mishap, Plan, life_of
-from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.simulation.months.disks import caller
-from orchestrator.simulation.months.planted import planted
-from orchestrator.simulation.months.world import ModelLost, Stalled
+from tests.worlds.life.audit import check_versions, credit, play
+from tests.worlds.life.machine import CLUB
+from tests.worlds.life.mishaps import data_of
+from tests.worlds.life.player import Player
+from tests.worlds.life.story import NO_SNAPSHOTS, ONE_CHECKPOINT, Chapter, Fault, Life, Mishap, Plan, life_of
+from tests.worlds.life.world import LifeWorld
+from tests.worlds.months.disks import caller
+from tests.worlds.months.planted import planted
+from tests.worlds.months.world import ModelLost, Stalled
 
 pytestmark = pytest.mark.slow
 FOUND = Chapter(Plan.FOUND)

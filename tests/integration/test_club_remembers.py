@@ -14,11 +14,11 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.host import HostCommand, HostOptions, training_of
 from orchestrator.hosting.host_config import host_config, remembered_for
 from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.simulation.life.machine import CLUB
-from orchestrator.simulation.life.player import Player
-from orchestrator.simulation.life.story import Chapter, Life, Plan
-from orchestrator.simulation.life.world import LifeWorld
 from tests.integration.club_world import club, has_said, off, on
+from tests.worlds.life.machine import CLUB
+from tests.worlds.life.player import Player
+from tests.worlds.life.story import Chapter, Life, Plan
+from tests.worlds.life.world import LifeWorld
 
 pytestmark = pytest.mark.slow
 

@@ -29,14 +29,6 @@ from orchestrator.hosting.people import routine
 from orchestrator.hosting.people.governance import RESTORED, Governance
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.ledger.genesis import Genesis, founding_text
-from orchestrator.simulation.life.audit import check_versions, credit, play
-from orchestrator.simulation.life.careless import CarelessPlayer, careless_life
-from orchestrator.simulation.life.mishaps import data_of
-from orchestrator.simulation.life.player import Player
-from orchestrator.simulation.life.program import sleep
-from orchestrator.simulation.life.story import Chapter, Life, Plan
-from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.simulation.months.disks import caller
 from orchestrator.trustee.stored_runs import GENESIS
 from tests.integration.club_world import (
     admit,
@@ -52,6 +44,14 @@ from tests.integration.club_world import (
     train,
     typed,
 )
+from tests.worlds.life.audit import check_versions, credit, play
+from tests.worlds.life.careless import CarelessPlayer, careless_life
+from tests.worlds.life.mishaps import data_of
+from tests.worlds.life.player import Player
+from tests.worlds.life.program import sleep
+from tests.worlds.life.story import Chapter, Life, Plan
+from tests.worlds.life.world import LifeWorld
+from tests.worlds.months.disks import caller
 
 pytestmark = pytest.mark.slow
 

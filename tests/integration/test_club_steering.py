@@ -12,11 +12,11 @@ from actors.participant.storage.agreed_file import Agreed, note_requested
 from actors.steps.consensus.change_order import ChangeOrder
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.storage.store import Store
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.runtime.numpy_model import reference
-from orchestrator.simulation.strangers.tokens import OpenNumberedTokens
+from orchestrator.testing.runtime.numpy_model import reference
+from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.plan.steering import CHECKPOINT_INTERVAL, GO_BACK, SNAPSHOT_INTERVAL, Change, has_gone_back
+from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.strangers.tokens import OpenNumberedTokens
 
 pytestmark = pytest.mark.slow
 SETTINGS = json.dumps({"optimizer.lr": 0.01})

@@ -9,11 +9,6 @@ from orchestrator.cli.joining.owner import revoke
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.versions.contributions import Contributions
-from orchestrator.simulation.life.audit import play
-from orchestrator.simulation.life.careless import CarelessPlayer, careless_life
-from orchestrator.simulation.life.player import TINY
-from orchestrator.simulation.life.story import Chapter, Plan
-from orchestrator.simulation.life.world import LifeWorld
 from tests.integration.club_world import (
     admit,
     approve,
@@ -26,6 +21,11 @@ from tests.integration.club_world import (
     train,
     typed,
 )
+from tests.worlds.life.audit import play
+from tests.worlds.life.careless import CarelessPlayer, careless_life
+from tests.worlds.life.player import TINY
+from tests.worlds.life.story import Chapter, Plan
+from tests.worlds.life.world import LifeWorld
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.trace import Trace
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = pytest.mark.slow
 

@@ -16,8 +16,8 @@ from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.reference.training import run_reference
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec, reference
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec, reference
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.stage import whole_model
 from sharding.plan.partition import partition

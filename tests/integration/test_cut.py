@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.home import Home
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.runtime.faults import begin
+from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.effort import some_seeds
 from tests.integration.helpers import assert_trained, committed, spec, voters
 

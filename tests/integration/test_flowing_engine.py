@@ -19,7 +19,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.reference.local_steps import ReplicatedModel
 from orchestrator.reference.routes import decided_routes
 from orchestrator.reference.training import train_steps
-from orchestrator.simulation.network import Quality
+from orchestrator.testing.network import Quality
 from sharding.config import DENSE, OptimizerConfig
 from tests.sharding.support.engines import one_rank
 

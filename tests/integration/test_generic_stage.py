@@ -14,8 +14,7 @@ from benchmarks.families.equality import IDS, relative_error
 from benchmarks.preference.pairs import write_pairs
 from orchestrator.export.export import export_model
 from orchestrator.export.saved_model import open_saved_model
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.runtime.real_engine import real_engine
+from orchestrator.testing.runtime.real_engine import real_engine
 from sharding.model.stage import whole_model
 from tests.integration.test_preference import DPO
 from tests.integration.tuning import LORA, in_one_process, losses, records, resolved, spec_of, trained, world_of
@@ -23,6 +22,7 @@ from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.generic.conftest import in_own_folder  # noqa: F401 (a fixture)
 from tests.sharding.generic.models import write_model
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 FACTS = ("data.source=example:facts", "train.microbatch_size=1", "train.validate_every=0")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from actors.participant.storage.agreed_file import requested_commits
-from orchestrator.simulation.life.labs.story import NAMES, Blow, Lab
 from tests.integration.switching.story import SLOW, Strike
 from tests.integration.test_steering_with_cuts import (
     FOR_GOOD_S,
@@ -15,6 +14,7 @@ from tests.integration.test_steering_with_cuts import (
     offered_steps,
     typed,
 )
+from tests.worlds.life.labs.story import NAMES, Blow, Lab
 
 pytestmark = pytest.mark.slow
 

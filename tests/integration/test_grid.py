@@ -9,10 +9,10 @@ import pytest
 from actors.interface.fault_schedule import StepPhase, parse
 from benchmarks.fault_grid import Cell, cells
 from benchmarks.testbed.cluster import PHASES
-from orchestrator.simulation.runtime.faults import RuntimeSchedule
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, reference
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime.faults import RuntimeSchedule
+from orchestrator.testing.runtime.numpy_model import CountingTokens, Reference, reference
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
 from tests.integration.helpers import assert_trained, spec, voters
 

@@ -21,15 +21,15 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from orchestrator.data.samples.corpus_tokens import CorpusTokens
-from orchestrator.simulation.runtime.numpy_model import reference
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.strangers.tokens import OpenNumberedTokens
+from orchestrator.testing.runtime.numpy_model import reference
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.plan.steering import Change
 from tessera import Callback, StopRun
 from tessera.testing import simulate
 from tests.effort import by_effort
 from tests.integration.helpers import spec
 from tests.integration.test_club_steering import LabsWorld
+from tests.worlds.strangers.tokens import OpenNumberedTokens
 
 pytestmark = pytest.mark.slow
 
@@ -259,7 +259,7 @@ def test_a_spike_right_after_all_jobs_were_requeued_is_not_committed():
 
 @pytest.mark.parametrize("level", [16, 17])
 def test_a_second_spike_is_found_right_after_a_rollback_by_most_of_a_long_interval(level, monkeypatch, tmp_path):
-    monkeypatch.setattr("orchestrator.simulation.runtime.home.ParticipantRuntime", partial(Runtime, newest_level=level))
+    monkeypatch.setattr("orchestrator.testing.runtime.home.ParticipantRuntime", partial(Runtime, newest_level=level))
     run = spec(2, 1, CheckpointConfig(str(tmp_path), interval=100), steps=200, num_microbatches=2)
     run = replace(run, train=replace(run.train, max_spike_rollbacks=2, microbatch_size=1, validate_every=0))
     run = replace(run, optimizer=replace(run.optimizer, lr=0.02, momentum=0.5))

@@ -12,16 +12,16 @@ from actors.steps.consensus.messages import Accepted
 from actors.steps.core import events
 from actors.steps.core.effects import Effect, SaveAcceptorState, Send
 from actors.steps.protocol import StepProtocol
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.runtime import seeds
-from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.home import Home
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.trace import Trace, Violation
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.runtime.faults import begin
+from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace, Violation
 from tests.actors.steps.worlds.repairs import out_of_range
 from tests.effort import by_effort
+from tests.worlds.runtime import seeds
+from tests.worlds.seeds import many
 
 SEEDS = by_effort(quick=2, usual=3, long=500)
 REPAIRS = {"reset": (0.1, 0.25), "rerouted": (0.7, 1.6), "excluded": (0.25, 0.7), "damaged": (0.0, 0.0)}

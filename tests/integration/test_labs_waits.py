@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.simulation.life.labs.jobs import JobState
-from orchestrator.simulation.life.labs.story import NAMES, Blow, Incident, Lab, LabsStory
-from orchestrator.simulation.life.world import LifeWorld
 from tests.integration.test_labs_world import FOUR, ITS_REPLICA_LEAVES, LEAVES, THREE, Watched
+from tests.worlds.life.labs.jobs import JobState
+from tests.worlds.life.labs.story import NAMES, Blow, Incident, Lab, LabsStory
+from tests.worlds.life.world import LifeWorld
 
 pytestmark = pytest.mark.slow
 

@@ -11,15 +11,15 @@ from orchestrator.cli.club_rules import exchange_mail, send_mail
 from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.formats import approval
 from orchestrator.hosting.people.governance import Governance
-from orchestrator.simulation.life.labs import jobs
-from orchestrator.simulation.life.labs.login_node import on_login_node
-from orchestrator.simulation.life.labs.player import LabsPlayer
-from orchestrator.simulation.life.labs.story import NAMES, Blow, Incident, Lab, LabsStory, labs_story
-from orchestrator.simulation.life.machine import CLUB
-from orchestrator.simulation.life.rule_watch import RuleViolation
-from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.simulation.trace import Violation
 from orchestrator.telemetry.incidents.waiting import awaited_members
+from orchestrator.testing.trace import Violation
+from tests.worlds.life.labs import jobs
+from tests.worlds.life.labs.login_node import on_login_node
+from tests.worlds.life.labs.player import LabsPlayer
+from tests.worlds.life.labs.story import NAMES, Blow, Incident, Lab, LabsStory, labs_story
+from tests.worlds.life.machine import CLUB
+from tests.worlds.life.rule_watch import RuleViolation
+from tests.worlds.life.world import LifeWorld
 
 pytestmark = pytest.mark.slow
 THREE = tuple(map(Lab, NAMES[:3]))

@@ -21,7 +21,7 @@ from actors.steps.core.setup import StepSetup
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.identity import Identity, Owner, read_chain
 from actors.transport.security.vouchers import Voucher, renewal_for
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
+from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
 from sharding.plan.partition import partition, unassigned_stage
 from tests.actors.transport.helpers import figure, made_days_ago
 from tests.integration.test_participant_process import quick  # noqa: F401

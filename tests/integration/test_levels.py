@@ -15,8 +15,8 @@ from actors.steps.core.events import Received
 from actors.steps.core.level_rules import level_error
 from actors.transport.wire.levels import NEWEST_LEVEL as OLD
 from orchestrator.cli.upgrade import obstacle
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
+from orchestrator.testing.stub_crypto import StubCrypto
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 NEW = OLD + 1
 pytestmark = pytest.mark.slow
@@ -31,7 +31,7 @@ def installed(monkeypatch):
     def runtime(spec, *given, **named):
         return ParticipantRuntime(spec, *given, **named, newest_level=levels.get(spec.name, OLD))
 
-    monkeypatch.setattr("orchestrator.simulation.runtime.home.ParticipantRuntime", runtime)
+    monkeypatch.setattr("orchestrator.testing.runtime.home.ParticipantRuntime", runtime)
     return levels
 
 

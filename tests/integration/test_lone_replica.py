@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from actors.shards import shard
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.integration.helpers import assert_trained, committed, spec, voters
 
 

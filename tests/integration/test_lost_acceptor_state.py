@@ -8,9 +8,9 @@ import pytest
 
 from actors.participant.storage.stable_storage import ACCEPTOR
 from actors.transport.wire.schema import pack
-from orchestrator.simulation.runtime.numpy_model import RUN
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime.numpy_model import RUN
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.integration.helpers import assert_trained, committed, spec
 
 OLD = pack({"run_id": RUN, "vote": {"life": 1, "promised": 2}})

@@ -9,8 +9,8 @@ import pytest
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.integration.helpers import assert_trained, committed, event_texts, of_stage, spec, voters
 
 

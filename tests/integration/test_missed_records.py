@@ -10,12 +10,12 @@ import pytest
 from actors.participant.decision_archive import TURN_S
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.run.features.missed_records import MissedDecisions
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 from orchestrator.telemetry.incidents.waiting import waiting_for
+from orchestrator.testing.stub_crypto import StubCrypto
 from orchestrator.trustee.stored_runs import StoredRuns
 from orchestrator.verification import proven_run
 from orchestrator.verification.contributions import contributions
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 
 @pytest.mark.slow

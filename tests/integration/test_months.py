@@ -12,13 +12,13 @@ from actors.accounting.tallies import OwnTallies
 from actors.steps.core import effects
 from actors.steps.durability.messages import CheckpointAnnounced
 from benchmarks import months
-from orchestrator.simulation.months.audit import audit
-from orchestrator.simulation.months.planted import planted
-from orchestrator.simulation.months.seeds import play
-from orchestrator.simulation.months.story import Feature, Incident, Story, Trouble, story_of
-from orchestrator.simulation.months.world import MonthsWorld, Stalled
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
+from tests.worlds.months.audit import audit
+from tests.worlds.months.planted import planted
+from tests.worlds.months.seeds import play
+from tests.worlds.months.story import Feature, Incident, Story, Trouble, story_of
+from tests.worlds.months.world import MonthsWorld, Stalled
 
 pytestmark = pytest.mark.slow
 KEEPERS, BUCKET, LIARS = (frozenset({one}) for one in (Feature.KEEPERS, Feature.BUCKET, Feature.LIARS))
@@ -127,7 +127,7 @@ def test_a_member_that_doubts_announcements_finds_a_manifest_whose_copy_comes_la
 
 
 def test_the_named_one_of_two_rival_manifests_opens_if_the_run_ends_before_its_upgrade(monkeypatch):
-    monkeypatch.setattr("orchestrator.simulation.months.world.NEWEST_LEVEL", 12)  # only level 11 has rivals
+    monkeypatch.setattr("tests.worlds.months.world.NEWEST_LEVEL", 12)  # only level 11 has rivals
     world = play(story_of(9_300_492))
     assert (world.newest.level, world.step) == (11, 18)
 

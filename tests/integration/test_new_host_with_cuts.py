@@ -14,16 +14,16 @@ from orchestrator.hosting.folder.club_folder import club_named
 from orchestrator.hosting.founding.joining import approve_founding
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.remembered import RememberedHost
-from orchestrator.simulation.life.labs.founding import RELAY, host_options
-from orchestrator.simulation.life.labs.jobs import JobState
-from orchestrator.simulation.life.labs.login_node import on_login_node
-from orchestrator.simulation.life.labs.story import Lab
-from orchestrator.simulation.life.machine import CLUB
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.trace import Violation
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.story import FOUR, SLOW, Story, Strike
 from tests.integration.test_steering_with_cuts import stop_at
 from tests.integration.test_switching import ALL, playing, trained_by
+from tests.worlds.life.labs.founding import RELAY, host_options
+from tests.worlds.life.labs.jobs import JobState
+from tests.worlds.life.labs.login_node import on_login_node
+from tests.worlds.life.labs.story import Lab
+from tests.worlds.life.machine import CLUB
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.run.elastic import recovery
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
 from tests.integration import nodes_world
 from tests.integration.nodes_world import Happening, NodesWorld

@@ -17,15 +17,15 @@ from actors.steps.rounds.flowing.ledger import RoundLedger
 from actors.steps.rounds.flowing.part_rules import FlowPartRules
 from actors.steps.rounds.flowing.phases import FlowWorkPhase
 from actors.steps.rounds.flowing.trace import trace_of
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.strangers import forgeries, seeds, sybil
-from orchestrator.simulation.strangers.audit import OpenAudit
-from orchestrator.simulation.strangers.world import OpenWorld
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.network import Quality
+from orchestrator.testing.runtime.faults import begin
+from orchestrator.testing.trace import Violation
 from sharding.plan.steering import Change
 from tests.effort import by_effort
+from tests.worlds.strangers import forgeries, seeds, sybil
+from tests.worlds.strangers.audit import OpenAudit
+from tests.worlds.strangers.world import OpenWorld
 
 pytestmark = pytest.mark.slow
 

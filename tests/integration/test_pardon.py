@@ -13,9 +13,9 @@ from actors.steps.core.events import Received
 from actors.steps.core.pardon_rules import pardons_error
 from orchestrator.cli.pardon import pardon_for
 from orchestrator.config.run_config import ConfigError
-from orchestrator.simulation.months.audit import audit
-from orchestrator.simulation.months.story import Feature, Story
-from orchestrator.simulation.months.world import MonthsWorld
+from tests.worlds.months.audit import audit
+from tests.worlds.months.story import Feature, Story
+from tests.worlds.months.world import MonthsWorld
 
 pytestmark = pytest.mark.slow
 

@@ -20,9 +20,9 @@ from actors.participant import process, process_lifetime
 from actors.participant.process import ParticipantProcess
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Owner
-from orchestrator.simulation.runtime.numpy_model import CountingTokens
-from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
-from orchestrator.simulation.runtime.world import base_spec
+from orchestrator.testing.runtime.numpy_model import CountingTokens
+from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
+from orchestrator.testing.runtime.world import base_spec
 from sharding.plan.partition import partition
 
 pytestmark = pytest.mark.connected

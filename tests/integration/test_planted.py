@@ -11,10 +11,10 @@ import pytest
 
 from actors.messaging.send_queues import SendQueues
 from actors.steps.averaging.messages import GradientSlice
-from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.runtime.numpy_engine import NumpyEngine
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Violation
 from tests.integration.helpers import event_texts
 
 

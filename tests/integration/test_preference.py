@@ -10,8 +10,7 @@ import pytest
 
 from actors.run_events.driver import ReferenceChosen, ScoredPairsKept
 from benchmarks.preference.pairs import write_pairs
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.runtime.real_engine import real_engine
+from orchestrator.testing.runtime.real_engine import real_engine
 from tests.integration.helpers import of_stage
 from tests.integration.tuning import (
     LORA,
@@ -25,6 +24,7 @@ from tests.integration.tuning import (
     write_base,
 )
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 DPO = "train.objective=dpo"

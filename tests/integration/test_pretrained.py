@@ -18,8 +18,8 @@ from actors.steps.core.arrays import digest
 from actors.steps.state_transfer.fetcher import MAX_AHEAD
 from actors.steps.state_transfer.messages import StateChunk, TransferKind, transfer_kind
 from actors.steps.state_transfer.weight_transfer import WeightProvider
-from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.numpy_engine import NumpyEngine
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.plan.partition import whole_stage
 from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.stage_tensors import stage_shapes

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from actors.membership.state.statements import revocation
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.stub_crypto import StubCrypto
 from tests.integration.helpers import assert_trained, committed, spec, voters
 
 

@@ -11,17 +11,17 @@ import pytest
 
 from actors.steps.core import effects
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.runtime import seeds
-from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.real_engine import real_engine
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.seeds import many
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.runtime.faults import begin
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import AveragingConfig, CodecConfig
 from tests.effort import by_effort
 from tests.integration.test_rounds import SourceCode, llama
 from tests.sharding.support.engines import one_rank
+from tests.worlds.runtime import seeds
+from tests.worlds.seeds import many
 
 __all__ = ["one_rank"]
 pytestmark = pytest.mark.slow

@@ -20,21 +20,21 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.reference.local_steps import ReplicatedModel
 from orchestrator.reference.routes import RoundRoutes
 from orchestrator.reference.training import ReferenceStep, train_steps
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.runtime import seeds
-from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.numpy_engine import NumpyEngine, NumpyLoss
-from orchestrator.simulation.runtime.numpy_model import FINGERPRINT, Reference, base_spec
-from orchestrator.simulation.runtime.real_engine import real_engine
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.network import Quality
+from orchestrator.testing.runtime.faults import begin
+from orchestrator.testing.runtime.numpy_engine import NumpyEngine, NumpyLoss
+from orchestrator.testing.runtime.numpy_model import FINGERPRINT, Reference, base_spec
+from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Violation
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.plan.codec_steps import CodecSteps
 from tests.effort import by_effort
 from tests.integration.helpers import finish
 from tests.sharding.support.engines import one_rank
+from tests.worlds.runtime import seeds
+from tests.worlds.seeds import many
 
 __all__ = ["one_rank"]
 pytestmark = pytest.mark.slow

@@ -17,8 +17,8 @@ from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest
-from orchestrator.simulation.membership.stub_crypto import StubCrypto, credential_of
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.stub_crypto import StubCrypto, credential_of
 from orchestrator.trustee import by_files
 from orchestrator.trustee.service import Trustee
 from orchestrator.trustee.stored_runs import StoredRuns

@@ -10,7 +10,7 @@ from actors.serving.config import ServeConfig
 from actors.serving.requests import Reason, Request
 from actors.steps.core import effects
 from checkpoint.config import CheckpointConfig
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
+from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from tests.integration.serving_world import ServingWorld
 from tests.sharding.generation.pipeline import plain_answers, prompts_for

@@ -9,14 +9,14 @@ import pytest
 from actors.interface.status import RunPhase
 from actors.participant.runtime import MAX_GATHER_S
 from checkpoint.config import CheckpointConfig
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.strangers import seeds
-from orchestrator.simulation.strangers.world import OpenWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.network import Quality
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
 from tests.integration.helpers import assert_trained, committed, finish, spec
+from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.strangers import seeds
+from tests.worlds.strangers.world import OpenWorld
 
 pytestmark = pytest.mark.slow
 

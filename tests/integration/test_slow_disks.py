@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from orchestrator.simulation.runtime import numpy_shards
+from orchestrator.testing.runtime import numpy_shards
 from tests.integration.nodes import Cluster
 from tests.integration.test_club_disks import club, saved
 

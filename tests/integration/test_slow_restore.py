@@ -9,9 +9,9 @@ import pytest
 from actors.interface import spec as specs
 from actors.run_events.participant import StateDropped
 from actors.steps.core.effects import FetchCheckpoint, LoadSnapshot, Notify
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
+from orchestrator.testing.trace import Trace
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = pytest.mark.slow
 RESTORE_S = 20 * 60

@@ -19,10 +19,10 @@ from orchestrator.reference.training import Steered, run_reference
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.numpy_model import RUN
-from orchestrator.simulation.runtime.real_engine import real_engine
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.numpy_model import RUN
+from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.model.stage import whole_model
 from tests.integration.helpers import finish
 from tests.sharding.support.engines import one_rank

@@ -30,16 +30,16 @@ from orchestrator.hosting.short_visits import exchange_mail, send_mail
 from orchestrator.hosting.switching.stopping import StopWatch, note_first_start
 from orchestrator.run.control.setting_orders import given_values
 from orchestrator.run.local.shared_home import Place
-from orchestrator.simulation.life.labs.jobs import Job, JobState
-from orchestrator.simulation.life.labs.login_node import on_login_node
-from orchestrator.simulation.life.labs.steering import SettingChange
-from orchestrator.simulation.life.labs.story import NAMES, Blow, Lab, LabsStory
-from orchestrator.simulation.life.machine import CLUB
-from orchestrator.simulation.life.world import LifeWorld
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
 from tests.integration.switching.returns import with_garbage
 from tests.integration.switching.story import SAMPLES, SLOW, Story, Strike
+from tests.worlds.life.labs.jobs import Job, JobState
+from tests.worlds.life.labs.login_node import on_login_node
+from tests.worlds.life.labs.steering import SettingChange
+from tests.worlds.life.labs.story import NAMES, Blow, Lab, LabsStory
+from tests.worlds.life.machine import CLUB
+from tests.worlds.life.world import LifeWorld
 
 pytestmark = pytest.mark.slow
 

@@ -10,10 +10,10 @@ import pytest
 from actors.steps.core import effects
 from actors.steps.core.timers import Backoff
 from actors.steps.rounds.exact.planner import Planner
-from orchestrator.simulation.runtime.home import Home
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Violation
 from tests.integration.helpers import assert_trained, committed
 
 pytestmark = pytest.mark.slow

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from checkpoint.catalog import checkpoint_ids
-from orchestrator.simulation.life.labs.story import Blow, Lab
-from orchestrator.simulation.life.world import LifeWorld
 from tests.effort import by_effort
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.drawn import play
 from tests.integration.switching.player import Player
 from tests.integration.switching.story import FOUR, LOST_LAB_WAIT_S, MOMENTS, SLOW, NewCuts, Story, Strike, story_of
+from tests.worlds.life.labs.story import Blow, Lab
+from tests.worlds.life.world import LifeWorld
 
 pytestmark = pytest.mark.slow
 

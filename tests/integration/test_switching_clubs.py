@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.simulation.life.labs.story import NAMES, Lab
 from tests.integration.switching.story import SLOW, Story, Strike
 from tests.integration.test_switching import playing, trained_by
+from tests.worlds.life.labs.story import NAMES, Lab
 
 pytestmark = pytest.mark.slow
 

@@ -16,15 +16,15 @@ from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.people.leaving import leave_for_good
 from orchestrator.hosting.switching.progress import Progress
 from orchestrator.hosting.switching.rule import ABSENT_S
-from orchestrator.simulation.life.labs.jobs import JobState
-from orchestrator.simulation.life.labs.login_node import on_login_node
-from orchestrator.simulation.life.labs.story import NAMES, Blow, Lab
-from orchestrator.simulation.life.machine import CLUB
-from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.trace import Violation
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
 from tests.integration.switching.story import FOUR, SLOW, Story, Strike
+from tests.worlds.life.labs.jobs import JobState
+from tests.worlds.life.labs.login_node import on_login_node
+from tests.worlds.life.labs.story import NAMES, Blow, Lab
+from tests.worlds.life.machine import CLUB
+from tests.worlds.life.world import LifeWorld
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,8 @@ from orchestrator.hosting.folder.stored_state import StoredState
 from orchestrator.hosting.folder.version_results import host_standing
 from orchestrator.hosting.formats.versions import Version, is_worse
 from orchestrator.reference.training import train_whole_model
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.runtime.real_engine import real_engine
+from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.stub_crypto import StubCrypto
 from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.model.stage import whole_model
 from tests.integration.test_preference import kill_after_work
@@ -38,6 +37,7 @@ from tests.integration.tuning import (
 from tests.orchestrator.hosting.homes import write_chats
 from tests.orchestrator.hosting.test_life import notice
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 LESSON = (*LORA, "train.objective=teach", "data.ordinary=[ordinary.jsonl]", "data.replay=earlier.jsonl")

@@ -7,7 +7,7 @@ from dataclasses import replace
 from actors.interface.status import RunPhase
 from actors.participant import runtime
 from actors.participant.fallback_reporter import FallbackReporter
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.world import RuntimeWorld
 from tests.integration.helpers import committed, spec
 
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.runtime.faults import begin
+from orchestrator.testing.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
 from tests.integration.helpers import REPAIRS, assert_trained, committed, event_texts, of_stage, voters
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from orchestrator.data.errors import DataError
-from orchestrator.simulation.runtime.home import Home
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
+from orchestrator.testing.runtime.world import RuntimeWorld
 from tests.integration.helpers import assert_trained, event_texts
 
 

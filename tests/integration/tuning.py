@@ -13,8 +13,8 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.saved.saved_tokenizer import save_tokenizer
-from orchestrator.simulation.runtime.real_engine import real_engine
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.runtime.world import RuntimeWorld
 from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.pretrained.models import save_model
 

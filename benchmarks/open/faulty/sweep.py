@@ -1,4 +1,4 @@
-"""Tries each bug of `orchestrator/simulation/faulty/` against the same run without it.
+"""Tries each bug of `tests/worlds/faulty/` against the same run without it.
 
     python -m benchmarks.open.faulty.sweep [PATTERN ...] [--scene NAME ...] [--rounds N] [--whole] [--all] [-v]
 
@@ -28,14 +28,14 @@ from typing import Any, TypeVar
 from actors.faults.lies import Liar
 from actors.steps.core.effects import Effect, Send
 from actors.steps.core.step_state import StepContext
-from actors.steps.field_subjects import Subject
 from benchmarks.open.faulty.outcome import Outcome, Verdict
 from benchmarks.open.faulty.scenes import EXACT_INVENTED, FAMILIES, SCENES, Scene
 from benchmarks.open.faulty.trial import FREE_ROUNDS, JUDGED_ROUNDS, Trial
 from benchmarks.open.faulty.worlds import WatchedWorld
 from benchmarks.open.world import GC_THRESHOLD
-from orchestrator.simulation.faulty.bugs import Bug, Mode, all_bugs
-from orchestrator.simulation.faulty.sender import FaultySender
+from tests.worlds.faulty.bugs import Bug, Mode, all_bugs
+from tests.worlds.faulty.sender import FaultySender
+from tests.worlds.field_subjects import Subject
 
 Result = TypeVar("Result")
 

@@ -25,12 +25,12 @@ from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import OpenRunWorld
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.run.public.capacity import free_seats
-from orchestrator.simulation.faulty.values import Garbage, garbage
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.steps.open_world import Member, OpenStepWorld
-from orchestrator.simulation.steps.passes import PLACES
-from orchestrator.simulation.steps.world import HEADER_BYTES
+from orchestrator.testing.network import Quality
+from orchestrator.testing.steps.passes import PLACES
 from sharding.config import AveragingConfig
+from tests.worlds.faulty.values import Garbage, garbage
+from tests.worlds.steps.open_world import Member, OpenStepWorld
+from tests.worlds.steps.world import HEADER_BYTES
 
 SEED = 9
 USUAL_LOSS = 3.0

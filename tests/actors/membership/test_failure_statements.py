@@ -9,7 +9,7 @@ from actors.membership.state.messages import Ack, Gossip, Ping, RecordRequest
 from actors.membership.state.statements import Evidence, FailureState, FailureStatement, MemberState, StatementSigner
 from actors.membership.statement_handler import MAX_UNPROVEN, UnprovenStatements
 from actors.run_events.membership import FailureRefuted
-from orchestrator.simulation.membership.stub_crypto import StubCrypto, credential_of
+from orchestrator.testing.stub_crypto import StubCrypto, credential_of
 from tests.actors.membership.support.helpers import LAN, RUN
 from tests.actors.membership.support.solo import Solo, messages
 

@@ -6,7 +6,7 @@ import pytest
 
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.participant.status_snapshot import state_of
-from orchestrator.simulation.membership.world import MembershipWorld
+from tests.worlds.membership.world import MembershipWorld
 
 
 @pytest.mark.slow

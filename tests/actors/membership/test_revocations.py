@@ -9,7 +9,7 @@ from actors.membership.state.events import Received, Revoke, Update
 from actors.membership.state.messages import DIGEST_ENTRY_BYTES, Digest, Gossip, MissingStatements, RecordRequest, Sync
 from actors.membership.state.statements import revocation
 from actors.run_events.membership import InvitationRevoked, RevocationRefused
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
+from orchestrator.testing.stub_crypto import StubCrypto
 from tests.actors.membership.support.helpers import RUN, SmallMesh
 
 

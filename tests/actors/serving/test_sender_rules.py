@@ -24,7 +24,7 @@ from actors.serving.messages import (
 from actors.serving.requests import Ending, Request
 from actors.steps.core.events import Received
 from actors.transport.wire.values import TensorSpec
-from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.generation.batch import SamplingRule
 from tests.actors.serving.world import VOCAB, World, expected
 

@@ -38,7 +38,7 @@ from checkpoint.sealing.keys import PrivateKey
 from checkpoint.states import joint_state_file
 from checkpoint.states.state_file import write_state
 from checkpoint.storage.store import Store
-from orchestrator.simulation.runtime.world import base_spec
+from orchestrator.testing.runtime.world import base_spec
 from sharding.config import DENSE, AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.engine import engine as engines
 from sharding.engine import own_state, state_shares

@@ -27,8 +27,8 @@ from actors.shards.shard_actor import ShardActor
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Purpose
 from checkpoint.config import CheckpointConfig
-from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.world import base_spec
+from orchestrator.testing.runtime.numpy_engine import NumpyEngine
+from orchestrator.testing.runtime.world import base_spec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
 

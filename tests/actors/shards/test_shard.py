@@ -16,8 +16,8 @@ from actors.steps.core import effects, events
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
-from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.world import base_spec
+from orchestrator.testing.runtime.numpy_engine import NumpyEngine
+from orchestrator.testing.runtime.world import base_spec
 from sharding.plan.partition import partition
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from actors.messaging.registry import message_classes
 from actors.steps.consensus.leader_messages import ReportUpdate
-from actors.steps.field_subjects import FOUNDERS_MESSAGES, SUBJECTS, Subject, Subjects, declared_fields
+from tests.worlds.field_subjects import FOUNDERS_MESSAGES, SUBJECTS, Subject, Subjects, declared_fields
 
 
 def test_every_field_that_a_contributor_can_send_has_a_subject():

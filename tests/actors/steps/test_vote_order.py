@@ -10,9 +10,9 @@ from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Decided, Prepare, Promise
 from actors.steps.core import effects, events
 from actors.steps.protocol import StepProtocol
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.testing.faults import WorldFault
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of, lead, plan_of, report_of, sent, voters
+from tests.worlds.steps.world import StepWorld
 
 ABC = voters(a=0, b=0, c=0)
 DECISION = decision_of(ABC)

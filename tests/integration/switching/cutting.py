@@ -13,10 +13,10 @@ from orchestrator.hosting.founding.joining import approve_founding
 from orchestrator.hosting.log.changes import CutAnew, Intention, SignCuts
 from orchestrator.hosting.people.governance import Governance
 from orchestrator.hosting.short_visits import exchange_mail, send_mail
-from orchestrator.simulation.life.labs.founding import Founding
-from orchestrator.simulation.life.labs.story import Lab
-from orchestrator.simulation.life.machine import CLUB
 from tests.integration.switching.player import Player
+from tests.worlds.life.labs.founding import Founding
+from tests.worlds.life.labs.story import Lab
+from tests.worlds.life.machine import CLUB
 
 
 class Cutting(Founding):

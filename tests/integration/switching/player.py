@@ -22,16 +22,16 @@ from orchestrator.hosting.folder.stored_state import FINISHED
 from orchestrator.hosting.formats.versions import Version
 from orchestrator.hosting.switching.progress import RunNotes
 from orchestrator.hosting.versions.room import DATA
-from orchestrator.simulation.life.audit import why_closed
-from orchestrator.simulation.life.labs.founding import RELAY, Founding
-from orchestrator.simulation.life.labs.jobs import Job, JobState
-from orchestrator.simulation.life.labs.steering import SettingChange
-from orchestrator.simulation.life.labs.story import Blow, Lab
-from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.simulation.runtime.home import Home
+from orchestrator.testing.runtime.home import Home
 from orchestrator.trustee.key_folder import local_keys
 from tests.integration.switching.returns import Returns
 from tests.integration.switching.story import LOST_LAB_WAIT_S, Story, Strike
+from tests.worlds.life.audit import why_closed
+from tests.worlds.life.labs.founding import RELAY, Founding
+from tests.worlds.life.labs.jobs import Job, JobState
+from tests.worlds.life.labs.steering import SettingChange
+from tests.worlds.life.labs.story import Blow, Lab
+from tests.worlds.life.world import LifeWorld
 
 STALL_S = 180.0
 """While the same jobs run, and they make a cut, the training reaches another step within this time."""

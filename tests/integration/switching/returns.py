@@ -12,13 +12,13 @@ from orchestrator.hosting.log.changes import SetSettings
 from orchestrator.hosting.log.run_rules import commit_of
 from orchestrator.hosting.log.state import ClubState
 from orchestrator.hosting.people.setting_requests import SettingRequests
-from orchestrator.simulation.life.labs.login_node import on_login_node
-from orchestrator.simulation.life.labs.steering import SettingChange
-from orchestrator.simulation.life.machine import CLUB
-from orchestrator.simulation.life.world import LifeWorld
-from orchestrator.simulation.strangers.tokens import OpenNumberedTokens
 from sharding.plan.steering import GO_BACK, has_gone_back
 from tests.integration.switching.story import SAMPLES, Story, Strike
+from tests.worlds.life.labs.login_node import on_login_node
+from tests.worlds.life.labs.steering import SettingChange
+from tests.worlds.life.machine import CLUB
+from tests.worlds.life.world import LifeWorld
+from tests.worlds.strangers.tokens import OpenNumberedTokens
 
 GONE = "a chosen checkpoint that is gone"
 LATE_STEPS = 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 
-from orchestrator.simulation.life.labs.story import CHANGES, NAMES, Blow, Lab, LabsStory
+from tests.worlds.life.labs.story import CHANGES, NAMES, Blow, Lab, LabsStory
 
 STEPS = 40
 LOST_LAB_WAIT_S = 60.0

@@ -31,15 +31,15 @@ from orchestrator.hosting.versions.version_data import (
     with_club_validation,
 )
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.club import ClubWorld, club_spec
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.stub_crypto import StubCrypto
+from orchestrator.testing.trace import Trace
 from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.plan.lr_schedule import learning_rate
 from tessera.own_parts import prepared
 from tests.orchestrator.hosting.homes import write_chats
 from tests.orchestrator.hosting.test_life import notice
 from tests.releases.clubs import site_folder
+from tests.worlds.runtime.club import ClubWorld, club_spec
 
 pytestmark = [pytest.mark.connected, pytest.mark.slow]
 LAST = "t0000-c0000000040"

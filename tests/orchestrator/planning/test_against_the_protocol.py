@@ -12,8 +12,8 @@ from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.testing.network import Quality
+from tests.worlds.steps.world import StepWorld
 
 MICROBATCH_S, MICROBATCHES, STEPS = 0.9, 16, 6
 UPDATE_S = 0.05

@@ -15,7 +15,7 @@ import pytest
 from actors.shards.shard import Shard
 from actors.steps.checks.verdict import differs
 from benchmarks.cheating import checked_run
-from orchestrator.simulation.runtime import numpy_shards
+from orchestrator.testing.runtime import numpy_shards
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig

@@ -15,8 +15,8 @@ from actors.interface.status import Event
 from actors.shards import source_weights
 from benchmarks.large.shapes import write_model
 from benchmarks.testbed.hub import COMMIT, NAME, serving
-from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.telemetry.terminal.weight_bars import WeightBars
+from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.config import ModelConfig
 from sharding.plan.partition import partition, whole_stage
 from sharding.pretrained import retries

@@ -29,7 +29,7 @@ from actors.membership.state.statements import (
     RefusedError,
     StatementSigner,
 )
-from orchestrator.simulation.membership.stub_crypto import StubCrypto, credential_of
+from orchestrator.testing.stub_crypto import StubCrypto, credential_of
 
 PEER, OTHER = "5a" * 32, "6b" * 32
 SECRETS = {PEER: b"secret", OTHER: b"another"}

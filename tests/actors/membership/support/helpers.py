@@ -12,7 +12,7 @@ from actors.membership.state.messages import Message
 from actors.membership.state.profile import MEMBERSHIP_PROFILES, MembershipProfile
 from actors.membership.state.statements import LocalMember, MemberState, StatementSigner
 from actors.run_events.base import RunEvent
-from orchestrator.simulation.membership.stub_crypto import StubCrypto, credential_of
+from orchestrator.testing.stub_crypto import StubCrypto, credential_of
 
 LAN = MEMBERSHIP_PROFILES["lan"]
 RUN = "by-hand"

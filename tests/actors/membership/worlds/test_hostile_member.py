@@ -14,14 +14,14 @@ from actors.membership.state.messages import Gossip
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.membership.state.statements import MAX_NUMBER, Evidence, FailureState
 from actors.membership.statement_handler import MAX_UNPROVEN
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.membership.invariants import settle_bound
-from orchestrator.simulation.membership.seeds import MAX_MESSAGES_PER_S
-from orchestrator.simulation.membership.world import MembershipWorld
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.trace import Trace, Violation
-from orchestrator.simulation.world import Node
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.network import Quality
+from orchestrator.testing.trace import Trace, Violation
+from orchestrator.testing.world import Node
 from tests.effort import some_seeds
+from tests.worlds.membership.invariants import settle_bound
+from tests.worlds.membership.seeds import MAX_MESSAGES_PER_S
+from tests.worlds.membership.world import MembershipWorld
 
 MEMBERS = 5
 ATTACK_S = 40.0

@@ -13,7 +13,7 @@ from actors.membership.state.events import Changed, Update
 from actors.membership.state.messages import Ack, Ping
 from actors.membership.state.statements import MAX_NUMBER, LocalMember, MemberRecord, MemberState, StatementSigner
 from actors.run_events.membership import IncarnationRaised, MemberJoined, MemberLeft
-from orchestrator.simulation.membership.stub_crypto import StubCrypto, credential_of
+from orchestrator.testing.stub_crypto import StubCrypto, credential_of
 from tests.actors.membership.support.helpers import LAN, RUN
 from tests.actors.membership.support.solo import Solo, messages
 

@@ -7,11 +7,11 @@ import pytest
 from actors.membership.state.events import Join, Leave
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.membership.state.statements import MemberState
-from orchestrator.simulation.membership.invariants import settle_bound
-from orchestrator.simulation.membership.world import MembershipWorld
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.network import Quality
+from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
+from tests.worlds.membership.invariants import settle_bound
+from tests.worlds.membership.world import MembershipWorld
 
 LAN = MEMBERSHIP_PROFILES["lan"]
 

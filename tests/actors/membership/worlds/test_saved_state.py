@@ -9,7 +9,7 @@ from pathlib import Path
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.membership.state.statements import LocalMember, MemberState, StatementSigner
 from actors.messaging.gossip_driver import FILE, GossipDriver, read_saved
-from orchestrator.simulation.membership.stub_crypto import StubCrypto, credential_of
+from orchestrator.testing.stub_crypto import StubCrypto, credential_of
 
 PEERS = [f"{number:02x}" * 32 for number in range(3)]
 SECRETS = {peer: peer.encode()[:32] for peer in PEERS}

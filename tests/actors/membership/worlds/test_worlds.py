@@ -1,6 +1,6 @@
 """The membership core in seeded worlds; and worlds with a planted bug, which have to break.
 
-`python -m orchestrator.simulation.membership.seeds --seeds N` runs any number.
+`python -m tests.worlds.membership.seeds --seeds N` runs any number.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from actors.membership.failure_detector import FailureDetector
 from actors.membership.local_record import LocalRecord
 from actors.membership.rejoin import Rejoin
 from actors.membership.state.suspicion import Suspicion
-from orchestrator.simulation.membership import seeds
-from orchestrator.simulation.membership.seeds import KINDS
-from orchestrator.simulation.trace import Violation
+from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
+from tests.worlds.membership import seeds
+from tests.worlds.membership.seeds import KINDS
 
 WORLDS = by_effort(quick=100, usual=100, long=2000)
 

@@ -19,7 +19,7 @@ from actors.steps.consensus.messages import Accept, Accepted, Decided, DecisionR
 from actors.steps.consensus.proof import Proof
 from actors.steps.core.effects import Send
 from checkpoint.storage import atomic_file
-from orchestrator.simulation.steps.world import StepWorld
+from tests.worlds.steps.world import StepWorld
 
 DECISION = Decision(4, 2, (Voter("aa", 3, "one", 0),), 7)
 

@@ -15,7 +15,7 @@ from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer,
 from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.core.arrays import PROJECTIONS
 from actors.steps.schema.digest import digest
-from orchestrator.simulation.membership.stub_crypto import StubCrypto
+from orchestrator.testing.stub_crypto import StubCrypto
 from orchestrator.verification.convictions import Convictions, unproven
 
 STAGES = {"a": 1, "b": 1, "s": 1, "x": 0}

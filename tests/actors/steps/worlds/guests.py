@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 from actors.steps.core import effects, events
-from orchestrator.simulation.steps.storage import CheckpointEffect
-from orchestrator.simulation.steps.world import StepWorld
+from tests.worlds.steps.storage import CheckpointEffect
+from tests.worlds.steps.world import StepWorld
 
 
 class GuestWorld(StepWorld):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from orchestrator.simulation.seeds import TOTAL
+from tests.worlds.seeds import TOTAL
 
 RANGES: dict[str, tuple[float, float]] = {
     "reset": (0.08, 0.30),

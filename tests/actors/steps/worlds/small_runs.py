@@ -7,8 +7,8 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
-from orchestrator.simulation.steps.world import step_setup
 from sharding.config import AveragingConfig, LayoutConfig
+from tests.worlds.steps.world import step_setup
 
 CARD_FLOPS = 4e12
 """A holder is about fifty times slower."""

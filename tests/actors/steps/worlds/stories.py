@@ -11,10 +11,10 @@ from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Forward
 from actors.steps.state_transfer.messages import StateRequest
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.network import Quality
+from orchestrator.testing.trace import Trace
+from tests.worlds.steps.world import StepWorld
 
 
 class Story:

@@ -20,9 +20,9 @@ from actors.steps.core.shard_jobs import Purpose, TokensOf
 from actors.steps.durability.messages import CheckpointAnnounced
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate
 from actors.steps.state_transfer.messages import StateMismatch
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.trace import Trace
+from tests.worlds.steps.world import StepWorld
 
 LIAR, NO_CORPUS = "s1r0", "s2r0"
 NOTHING = object()

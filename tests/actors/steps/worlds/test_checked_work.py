@@ -20,13 +20,14 @@ from actors.steps.core.effects import Send
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.rounds.stage_worker import StageWorker
-from orchestrator.simulation.steps import exact_model, seeds
-from orchestrator.simulation.steps.seeds import SETTLE_S, local_steps, names_of
-from orchestrator.simulation.steps.shards import MAX_BUILD_S
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.steps import exact_model
+from orchestrator.testing.trace import Trace
 from sharding.config import AveragingConfig
 from tests.effort import by_effort
+from tests.worlds.steps import seeds
+from tests.worlds.steps.seeds import SETTLE_S, local_steps, names_of
+from tests.worlds.steps.shards import MAX_BUILD_S
+from tests.worlds.steps.world import StepWorld
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Forward, MicrobatchDone
 from benchmarks.open.world import OpenRunWorld
-from orchestrator.simulation.steps.open_world import OpenStepWorld
 from sharding.config import AveragingConfig
 from tests.actors.steps.worlds.small_runs import CARD_FLOPS, home, small_run
+from tests.worlds.steps.open_world import OpenStepWorld
 
 pytestmark = pytest.mark.slow
 

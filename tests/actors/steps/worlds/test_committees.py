@@ -17,14 +17,14 @@ from actors.steps.consensus.proof import Proof
 from actors.steps.core import events
 from actors.steps.core.effects import DecisionTaken, Send
 from orchestrator.cli.remove_voters import lost_voters
-from orchestrator.simulation.committee import seeds as committee_seeds
-from orchestrator.simulation.committee.seeds import CommitteeWorld
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.trace import Violation
 from orchestrator.telemetry.terminal.mesh_map import vote_lines
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.trace import Violation
 from orchestrator.verification.proven_run import DecisionChain
 from tests.effort import by_effort
+from tests.worlds.committee import seeds as committee_seeds
+from tests.worlds.committee.seeds import CommitteeWorld
+from tests.worlds.seeds import many
 
 SEEDS = by_effort(quick=5, usual=5, long=500)
 

@@ -18,7 +18,7 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.rounds import replica_round
 from actors.steps.routing.connected_workers import disconnected
 from benchmarks.open.world import OpenRunWorld
-from orchestrator.simulation.faults import WorldFault
+from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
 from tests.actors.steps.worlds.small_runs import home, small_run
 from tests.actors.steps.worlds.test_flowing_rounds import Homes, workers

@@ -14,10 +14,10 @@ from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToComm
 from actors.steps.core.arrays import digest
 from actors.steps.core.effects import ApplyUpdate, Notify, Send
 from actors.steps.core.setup import LostStagePolicy
-from orchestrator.simulation.steps.exact_model import NOISE
-from orchestrator.simulation.steps.seeds import SETTLE_S
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.steps.exact_model import NOISE
+from orchestrator.testing.trace import Trace
+from tests.worlds.steps.seeds import SETTLE_S
+from tests.worlds.steps.world import StepWorld
 
 REPORTS: dict[str, dict[str, Any]] = {
     "hash": {"average_hash": "0" * 32},

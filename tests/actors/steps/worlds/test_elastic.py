@@ -18,14 +18,14 @@ from actors.steps.rounds.shared import averages
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.view_change import rebalance, view_change
 from actors.steps.view_change.rebalance import best_move
-from orchestrator.simulation.elastic import seeds as elastic_seeds
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.steps.exact_model import NOISE, parameter_hash
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace, Violation
-from orchestrator.simulation.world import Condition, Node
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.steps.exact_model import NOISE, parameter_hash
+from orchestrator.testing.trace import Trace, Violation
+from orchestrator.testing.world import Condition, Node
 from tests.effort import by_effort
+from tests.worlds.elastic import seeds as elastic_seeds
+from tests.worlds.seeds import many
+from tests.worlds.steps.world import StepWorld
 
 WORKERS = MemberReports.workers
 SEEDS = by_effort(quick=8, usual=8, long=400)

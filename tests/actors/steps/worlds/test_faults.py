@@ -16,8 +16,8 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.faults.suspensions import suspensions_in
 from actors.steps.pipeline.messages import Forward, MicrobatchLate, NotFiniteReceived, PassLog
-from orchestrator.simulation.steps.open_world import OpenStepWorld
 from sharding.config import AveragingConfig
+from tests.worlds.steps.open_world import OpenStepWorld
 
 pytestmark = pytest.mark.slow
 HOMES = {"c0", "c1", "c2", "c3"}

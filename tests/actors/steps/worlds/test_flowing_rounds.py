@@ -13,12 +13,12 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived, PassLog
 from actors.steps.rounds.flowing.phases import FlowWorkPhase
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.steps import flow_seeds
-from orchestrator.simulation.steps.flow_seeds import FlowWorld
-from orchestrator.simulation.steps.open_world import OpenStepWorld
+from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
 from tests.effort import some_seeds
+from tests.worlds.steps import flow_seeds
+from tests.worlds.steps.flow_seeds import FlowWorld
+from tests.worlds.steps.open_world import OpenStepWorld
 
 SIZE = 12
 INTERVAL = 6

@@ -15,10 +15,10 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.member.glitches import MAX_ACCUSED
 from actors.steps.pipeline.messages import Backward, Forward, Glitched, NotFiniteReceived
-from orchestrator.simulation.steps.flow_seeds import FlowWorld
-from orchestrator.simulation.steps.open_world import OpenStepWorld
-from orchestrator.simulation.steps.world import StepWorld
 from sharding.config import AveragingConfig
+from tests.worlds.steps.flow_seeds import FlowWorld
+from tests.worlds.steps.open_world import OpenStepWorld
+from tests.worlds.steps.world import StepWorld
 
 ALWAYS = 10**6
 

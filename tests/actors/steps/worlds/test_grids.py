@@ -12,11 +12,11 @@ from actors.run_events.planning import MemberExcluded
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.core.effects import Notify, Send
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.steps import seeds
-from orchestrator.simulation.steps.world import StepWorld
 from tests.actors.steps.worlds.test_disputes import other_sum
 from tests.effort import by_effort
+from tests.worlds.seeds import many
+from tests.worlds.steps import seeds
+from tests.worlds.steps.world import StepWorld
 
 
 @pytest.mark.parametrize(("interval", "bits"), [(1, 32), (4, 4)])

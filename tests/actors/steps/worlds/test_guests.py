@@ -6,7 +6,7 @@ import pytest
 
 from actors.steps.core import events
 from actors.steps.core.setup import LostStagePolicy
-from orchestrator.simulation.faults import WorldFault
+from orchestrator.testing.faults import WorldFault
 from tests.actors.steps.worlds.guests import GuestWorld
 from tests.effort import some_seeds
 

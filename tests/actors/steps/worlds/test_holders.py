@@ -14,9 +14,9 @@ from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup
 from actors.steps.pipeline.messages import Forward
 from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, StateOffer, StateRequest, TransferKind
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig, LayoutConfig
+from tests.worlds.steps.world import StepWorld
 
 HOLDERS = {"s0h0", "s0h1"}
 LARGE = {"max_links": 6, "averaging_links": 24}

@@ -17,13 +17,13 @@ from actors.steps.core.effects import Send
 from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
 from actors.steps.pipeline.messages import Forward
-from orchestrator.simulation.lies import seeds
-from orchestrator.simulation.lies.liar import Tampering
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.steps.seeds import SETTLE_S
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
+from tests.worlds.lies import seeds
+from tests.worlds.lies.liar import Tampering
+from tests.worlds.seeds import many
+from tests.worlds.steps.seeds import SETTLE_S
+from tests.worlds.steps.world import StepWorld
 
 SEEDS = by_effort(quick=20, usual=25, long=300)
 

@@ -7,10 +7,10 @@ from collections import Counter
 import pytest
 
 from actors.steps.core.setup import ConsensusConfig
-from orchestrator.simulation.steps import seeds
-from orchestrator.simulation.steps.world import StepWorld
 from sharding.config import AveragingConfig
 from tests.effort import by_effort
+from tests.worlds.steps import seeds
+from tests.worlds.steps.world import StepWorld
 
 
 @pytest.mark.parametrize("layout", [(1, 1), (2, 3)])

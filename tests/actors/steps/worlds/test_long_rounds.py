@@ -12,10 +12,10 @@ from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.core import effects
 from actors.steps.planning import round_progress
 from actors.steps.protocol import StepProtocol
-from orchestrator.simulation.large.seeds import LARGE
-from orchestrator.simulation.steps.world import StepWorld
 from tests.actors.steps.worlds.test_rounds import RoundWorld
 from tests.effort import some_seeds
+from tests.worlds.large.seeds import LARGE
+from tests.worlds.steps.world import StepWorld
 
 
 class PackedWorld(RoundWorld):

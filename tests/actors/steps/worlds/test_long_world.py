@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.simulation.steps.long_world import LongWorld, Size
 from tests.effort import by_effort
+from tests.worlds.steps.long_world import LongWorld, Size
 
 
 @pytest.mark.slow

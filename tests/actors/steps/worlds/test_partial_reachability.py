@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from orchestrator.simulation.steps.seeds import names_of
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.trace import Trace
 from tests.effort import some_seeds
+from tests.worlds.steps.seeds import names_of
+from tests.worlds.steps.world import StepWorld
 
 LAYOUTS = [(1, 2), (2, 1), (2, 2), (1, 2, 1), (2, 2, 2), (3, 3), (1, 3, 1), (2, 3)]
 Links = set[frozenset[str]]

@@ -9,9 +9,9 @@ import pytest
 
 from actors.steps.core.events import ChunkStored
 from actors.steps.state_transfer.fetcher import StateFetcher
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.steps import seeds
 from tests.actors.steps.worlds.repairs import out_of_range
+from tests.worlds.seeds import many
+from tests.worlds.steps import seeds
 
 WORLDS = 24
 

@@ -12,10 +12,10 @@ from actors.steps.consensus.attempt import Attempt
 from actors.steps.core import arrays, effects
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.planning.stage_attempts import StageAttempts
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.large import churn
+from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
 from tests.effort import by_effort
+from tests.worlds.large import churn
 
 
 class Watched(churn.SlowAverages):

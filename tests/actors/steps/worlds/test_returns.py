@@ -15,11 +15,11 @@ from actors.steps.consensus.timeline import plausible_rollbacks, rollback_error,
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.local_snapshots import LocalSnapshots
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.steps import seeds as step_seeds
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace, Violation
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.trace import Trace, Violation
 from tests.effort import some_seeds
+from tests.worlds.steps import seeds as step_seeds
+from tests.worlds.steps.world import StepWorld
 
 
 def dies(world: StepWorld, stage: int, seconds: float) -> None:

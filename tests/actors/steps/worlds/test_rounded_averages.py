@@ -12,12 +12,12 @@ import pytest
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.core.effects import Send
-from orchestrator.simulation.lies import seeds as lie_seeds
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.steps import seeds as step_seeds
-from orchestrator.simulation.steps.world import StepWorld
 from sharding.config import AveragingConfig
 from tests.effort import by_effort
+from tests.worlds.lies import seeds as lie_seeds
+from tests.worlds.seeds import many
+from tests.worlds.steps import seeds as step_seeds
+from tests.worlds.steps.world import StepWorld
 
 
 @pytest.mark.slow

@@ -10,11 +10,11 @@ import pytest
 from actors.steps.averaging import formats
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.core.effects import Send
-from orchestrator.simulation.steps import shards
-from orchestrator.simulation.steps.exact_model import LAYOUT
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.testing.steps.exact_model import LAYOUT
 from sharding.config import AveragingConfig
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes
+from tests.worlds.steps import shards
+from tests.worlds.steps.world import StepWorld
 
 pytestmark = pytest.mark.slow
 

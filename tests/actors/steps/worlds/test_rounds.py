@@ -13,15 +13,15 @@ from actors.messaging.registry import build_registry
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.core import effects, events
 from actors.steps.core.setup import ScheduleName
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.lies import seeds as lie_seeds
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.steps import seeds as step_seeds
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.network import Quality
 from sharding.config import AveragingConfig
 from sharding.plan.codec_steps import CodecSteps
 from tests.actors.steps.worlds.guests import GuestWorld
 from tests.effort import by_effort, some_seeds
+from tests.worlds.lies import seeds as lie_seeds
+from tests.worlds.seeds import many
+from tests.worlds.steps import seeds as step_seeds
 
 REPAIRS = {"rerouted", "reset", "averaging", "leader"}
 

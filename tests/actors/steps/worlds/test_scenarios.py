@@ -10,10 +10,9 @@ from typing import Any
 
 import pytest
 
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.network import Quality
+from orchestrator.testing.trace import Trace
 from tests.actors.steps.worlds.stories import (
     CutBeforeDecision,
     ForgetfulDonor,
@@ -23,6 +22,7 @@ from tests.actors.steps.worlds.stories import (
     Stray,
 )
 from tests.effort import by_effort, some_seeds
+from tests.worlds.steps.world import StepWorld
 
 SEEDS = some_seeds(8)
 

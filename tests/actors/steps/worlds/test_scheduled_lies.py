@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from actors.interface.fault_schedule import WRONG_WORK, Lie, parse_all
-from orchestrator.simulation.steps.seeds import SETTLE_S, names_of
-from orchestrator.simulation.steps.shards import MAX_BUILD_S
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace
+from orchestrator.testing.trace import Trace
+from tests.worlds.steps.seeds import SETTLE_S, names_of
+from tests.worlds.steps.shards import MAX_BUILD_S
+from tests.worlds.steps.world import StepWorld
 
 LAYOUT = (3, 3)
 NOTICED = {

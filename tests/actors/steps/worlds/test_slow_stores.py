@@ -7,8 +7,8 @@ import pytest
 from actors.steps.core import effects, events
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.durability.messages import StillSaving
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.testing.faults import WorldFault
+from tests.worlds.steps.world import StepWorld
 
 INTERVAL = 2
 ANSWERS = (events.PartSaved, events.StageFinalized, events.CheckpointCommitted)

@@ -9,7 +9,7 @@ import pytest
 
 from actors.steps.core import effects, events
 from actors.steps.durability.messages import CheckpointAnnounced, Halted, Stopping
-from orchestrator.simulation.faults import WorldFault
+from orchestrator.testing.faults import WorldFault
 from tests.actors.steps.worlds.guests import GuestWorld
 from tests.effort import by_effort
 

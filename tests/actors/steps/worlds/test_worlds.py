@@ -21,16 +21,16 @@ from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds.exact.planner import Planner
-from orchestrator.simulation.aimed import seeds as aimed_seeds
-from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.network import Quality
-from orchestrator.simulation.seeds import many
-from orchestrator.simulation.steps import seeds as step_seeds
-from orchestrator.simulation.steps.world import StepWorld
-from orchestrator.simulation.trace import Trace, Violation
+from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.network import Quality
+from orchestrator.testing.trace import Trace, Violation
 from tests.actors.steps.worlds.repairs import out_of_range
 from tests.actors.steps.worlds.stories import OnlyTheLeaderKnows, Story, Stray
 from tests.effort import by_effort, some_seeds
+from tests.worlds.aimed import seeds as aimed_seeds
+from tests.worlds.seeds import many
+from tests.worlds.steps import seeds as step_seeds
+from tests.worlds.steps.world import StepWorld
 
 SEEDS = by_effort(quick=36, usual=36, long=3000)
 LAYOUTS = [[1], [3], [1, 1], [2, 1, 2], [2, 2, 2, 2], [1, 3, 1]]

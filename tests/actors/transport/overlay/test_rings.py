@@ -10,7 +10,7 @@ import pytest
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.transport.overlay.kept_links import FULL_S, LEAVE_S, KeptLinks, overlay_of
 from actors.transport.overlay.rings import MAX_RING_HOPS, RingOverlay
-from orchestrator.simulation.membership.nat_world import NatWorld
+from tests.worlds.membership.nat_world import NatWorld
 
 PUBLIC = frozenset(f"relay-{number}" for number in range(100))
 HOMES = [f"home-{number}" for number in range(900)]

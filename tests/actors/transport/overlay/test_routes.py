@@ -10,7 +10,7 @@ import pytest
 
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.transport.overlay.routes import Overlay
-from orchestrator.simulation.membership.nat_world import NatWorld
+from tests.worlds.membership.nat_world import NatWorld
 
 PUBLIC = frozenset(f"relay-{number}" for number in range(20))
 HOMES = [f"home-{number}" for number in range(1000)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.steps.rounds.flowing.pace import Pace, culprits, spoiler
-from orchestrator.simulation.steps.world import step_setup
+from tests.worlds.steps.world import step_setup
 
 SETUP = step_setup(2, num_microbatches=50)
 

@@ -1,0 +1,174 @@
+"""What can go wrong in a world of whole participants, and when it does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from actors.faults.lies import Liar
+from actors.faults.trigger import Trigger, phases_of, step_of
+from actors.interface.fault_schedule import LEADER, Fault, Lie, StepPhase
+from actors.run_events.faults import FaultInjected
+from actors.steps.core import effects
+from orchestrator.testing.faults import Place, ScheduledFaults, WorldFault
+from orchestrator.testing.network import Quality
+from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.runtime.world import RuntimeWorld
+
+RETRY_S = 0.25
+"""A fault at a second waits for a target that is down, and looks for it at this interval."""
+
+
+def begin(world: RuntimeWorld, fault: WorldFault) -> None:
+    """Let a fault happen now.
+
+    After `kill`, `kill-machine` and `lose-disk` the machine's clock is wrong by `value` seconds.
+    """
+    world.reached[fault.kind] += 1
+    known = {home.name: home for home in world.homes.values()}
+    who = [known[name] for name in fault.who if name in known]
+    match fault.kind:
+        case "join":
+            world.arrive(fault.who[0])
+        case "kill" | "kill-machine" | "lose-disk":
+            world.crash(who[0], machine=fault.kind == "kill-machine")
+            _restart_after(world, who[0], fault)
+        case "kill-midway":
+            restart = WorldFault(fault.at, fault.kind, fault.who, fault.seconds)
+            who[0].dies_after = int(fault.value) or 1
+            who[0].dies_then = partial(_restart_after, world, who[0], restart)
+        case "freeze":
+            world.pause(who[0], fault.seconds)
+        case "partition" | "one-way" | "pair":
+            _partition(world, who, fault)
+        case "loss":
+            _lose_messages(world, fault)
+        case "kill-shard":
+            if who[0].up and who[0].shards is not None:
+                who[0].inside(who[0].shards.die)
+        case "freeze-shard":
+            if who[0].up and who[0].shards is not None:
+                who[0].inside(who[0].shards.pause, fault.seconds)
+        case "slow":
+            if who[0].up and who[0].shards is not None:
+                who[0].inside(who[0].shards.slow_down, fault.value, fault.seconds)
+        case "lie" if fault.lie is Lie.NAN:
+            if who[0].up and who[0].runtime is not None:
+                who[0].inside(who[0].runtime.shards.execute, effects.Cheat(Lie.NAN))
+        case "lie" if fault.lie is not None:
+            who[0].liar = who[0].liar or Liar()
+            who[0].liar.begin(fault.lie)
+        case "leave":
+            if who[0].up and who[0].runtime is not None:
+                who[0].inside(who[0].runtime.leave, "enough")
+        case _:
+            raise ValueError(f"there is no fault {fault.kind!r} in this world")
+
+
+def _restart_after(world: RuntimeWorld, home: Home, fault: WorldFault) -> None:
+    if fault.seconds:
+        world.kernel.after(fault.seconds, _restart, world, home, fault)
+    else:
+        home.gone = True  # its vote is lost, too
+
+
+def _restart(world: RuntimeWorld, home: Home, fault: WorldFault) -> None:
+    if not world.closed:
+        world.restart(home, memory=fault.kind != "lose-disk", clock_off_s=fault.value)
+
+
+def _partition(world: RuntimeWorld, who: list[Home], fault: WorldFault) -> None:
+    peers = [home.peer for home in who]
+    rest = [peer for peer in world.homes if peer not in peers]
+    if fault.kind == "pair":
+        peers, rest = peers[:1], peers[1:]
+    number = world.network.partition(peers, rest, both=fault.kind != "one-way")
+    world.changed()
+
+    def heal() -> None:
+        world.network.heal(number)
+        if not world.closed:
+            world.changed()
+
+    world.kernel.after(fault.seconds, heal)
+
+
+def _lose_messages(world: RuntimeWorld, fault: WorldFault) -> None:
+    usual = world.network.quality
+    world.network.quality = Quality(usual.delay_s, usual.jitter_s, fault.value, 0.1, 0.2)
+
+    def stop() -> None:
+        world.network.quality = Quality(usual.delay_s, usual.jitter_s)
+
+    world.kernel.after(fault.seconds, stop)
+
+
+class RuntimeSchedule:
+    """Lets the faults of a user's schedule happen at their phase of a step or their second, as `Injector` does.
+
+    Args:
+        world: whose `watch` is taken.
+        faults: the schedule.
+        report: called with each fault as it happens.
+    """
+
+    def __init__(
+        self, world: RuntimeWorld, faults: Sequence[Fault], report: Callable[[FaultInjected], None] = lambda event: None
+    ) -> None:
+        self._world = world
+        self._report = report
+        self._has_begun = False
+        self.calm_at = 0.0
+        """When the last fault that has happened, or is set for a second, is over."""
+        self._faults = ScheduledFaults(faults, lambda: [_place(home) for home in world.homes.values()])
+        self.missing = self._faults.missing
+        self._triggers: dict[str, Trigger] = {}
+        world.watch = self._watch
+
+    def _watch(self, home: Home, effect: effects.Effect) -> None:
+        participant = home.participant
+        assert participant is not None
+        trigger = self._triggers.setdefault(home.peer, Trigger(self._faults.faults, *_place(home)))
+        step = step_of(effect, participant.step)
+        phases = (*phases_of(effect), *((StepPhase.BEGIN,) if participant.context.plan.workers else ()))
+        if participant.context.plan.workers and not self._has_begun:
+            self._begin()
+        for phase in phases:
+            for number, _ in trigger.due(step, phase, leads=participant.is_leader):
+                self._strike(home, number, step, phase)
+
+    def _begin(self) -> None:
+        """Training begins, and the seconds of the schedule count from now."""
+        self._has_begun = True
+        for number, fault in enumerate(self._faults.faults):
+            if fault.second is not None:
+                self.calm_at = max(self.calm_at, self._world.now + fault.second)
+                self._world.kernel.after(fault.second, self._strike_timed, number)
+
+    def _strike_timed(self, number: int) -> None:
+        fault = self._faults.faults[number]
+        for home in self._world.up():
+            participant = home.participant
+            if participant is None or participant.finished:
+                continue
+            if fault.means(*_place(home)) or (LEADER in fault.who and participant.is_leader):
+                self._strike(home, number)
+        if self._faults.is_pending(number) and not self._world.closed:
+            self._world.kernel.after(RETRY_S, self._strike_timed, number)
+
+    def _strike(self, home: Home, number: int, step: int | None = None, phase: StepPhase = StepPhase.BEGIN) -> None:
+        struck = self._faults.strike(number, _place(home), self._world.now, leads=True)
+        if struck:
+            moment = "" if phase is StepPhase.BEGIN else str(phase)
+            self._report(FaultInjected(str(self._faults.faults[number]), home.name, step, moment))
+        for fault in struck:
+            self.calm_at = max(self.calm_at, self._world.now + fault.seconds)
+            self._world.say(home, fault)
+            if fault.kind == "kill":
+                begin(self._world, fault)  # at once: the process dies before this effect
+            else:
+                self._world.kernel.after(0.0, begin, self._world, fault)
+
+
+def _place(home: Home) -> Place:
+    return home.name, home.spec.stage.index, home.spec.replica

@@ -1,0 +1,304 @@
+"""The shards of a simulated participant: the small NumPy model, with computing times in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from actors.interface.seal_terms import seal_terms
+from actors.interface.spec import ParticipantSpec
+from actors.serving.config import PublishedCheckpoint
+from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTimes
+from actors.shards.operations import WRITES, Answer, Operation
+from actors.shards.recompute import cost_of
+from actors.shards.shard import Shard
+from actors.shards.storage.part_saver import checkpoint_state, describe, encode, load_published, saved_inventory
+from actors.steps.core import effects, events
+from actors.steps.core.shard_jobs import Job, JobKind
+from actors.steps.pipeline.schedules import schedule_of
+from checkpoint.compat.moved import deprecated
+from checkpoint.format.names import CheckpointId, PartPlace
+from checkpoint.format.slices import TensorSlice, part_of
+from checkpoint.storage.store import Store
+from checkpoint.write_part import write_in_steps
+from orchestrator.testing.runtime.numpy_engine import NumpyEngine
+from orchestrator.testing.runtime.numpy_model import Values, forward
+from sharding.generation.batch import NO_TOKEN, Batch, BatchResult, Computed, common_prefix
+
+T = TypeVar("T")
+Array = npt.NDArray[Any]
+UNEVEN = (0.7, 1.3)
+"""Each pass takes a share of its mean time that is drawn from this range."""
+
+# Longest time to build a stage; times to export a vector, to update, and to write one tensor.
+BUILD_S = 2.0
+EXPORT_S = 0.02
+UPDATE_S = 0.05
+WRITE_S = 0.05
+
+UPDATES = (effects.ApplyUpdate, effects.LoadState, effects.LoadSnapshot, effects.FetchCheckpoint)
+"""Operations after which the engine may hold other parameters."""
+
+
+class NumpyShardGroup:
+    """Implements `ShardGroup` with one device, whose operations are those of the product's `Shard`.
+
+    Args:
+        spec: the participant.
+        on_lost: called with a sentence when the device died.
+        rng: of the world.
+        compute_s: time for a microbatch, forward and backward.
+        holds: called with the engine whenever its parameters have changed.
+        exports: called with the engine whenever it has exported.
+        engine: makes another engine than the NumPy model's, from the spec and a seed.
+        on_error: called with what the engine raises, before the participant learns of it.
+    """
+
+    def __init__(
+        self,
+        spec: ParticipantSpec,
+        on_lost: Callable[[str], None],
+        rng: random.Random,
+        compute_s: float,
+        holds: Callable[[NumpyEngine], None] = lambda engine: None,
+        exports: Callable[[NumpyEngine], None] = lambda engine: None,
+        engine: Callable[[ParticipantSpec, int], Any] | None = None,
+        on_error: Callable[[BaseException], None] = lambda error: None,
+    ) -> None:
+        self._on_error = on_error
+        self._spec = spec
+        self._on_lost = on_lost
+        self._rng = rng
+        self._compute_s = compute_s
+        self._holds = holds
+        self._exports = exports
+        self._loop = asyncio.get_running_loop()
+        self._free_at = self._paused_until = 0.0
+        self._waiting: dict[asyncio.Future[Any], None] = {}  # ordered, so that a seed replays
+        self._closed = False
+        self._speed = 1.0
+        self._slow_until = 0.0
+        self._times = ShardTimes()
+        try:
+            self.engine: NumpyEngine = (engine or NumpyEngine)(spec, rng.getrandbits(32))
+        except BaseException as error:
+            on_error(error)
+            raise
+        self._shard = Shard(spec, 0, self.engine)
+        self._versions: dict[int, Values] = {}
+        self._prompts: dict[int, int] = {}
+        """How many tokens of its prompt each sequence still lacks."""
+
+    # --- time ------------------------------------------------------------------------------------------------------
+
+    def _do(self, seconds: float, work: Callable[[], T]) -> asyncio.Future[T]:
+        """Queue work of this duration; the future has what it returns or raises."""
+        future: asyncio.Future[T] = self._loop.create_future()
+        if self._closed:
+            future.set_exception(self._lost())
+            return future
+        self._waiting[future] = None
+        self._free_at = max(self._loop.time(), self._free_at) + seconds * self._slowness
+        self._loop.call_at(self._free_at, self._finish, future, work)
+        return future
+
+    def _finish(self, future: asyncio.Future[T], work: Callable[[], T]) -> None:
+        if self._closed or future.done():
+            return
+        if self._paused_until > self._loop.time():
+            self._free_at = max(self._free_at, self._paused_until)
+            self._loop.call_at(self._paused_until, self._finish, future, work)
+            return
+        self._waiting.pop(future, None)
+        try:
+            future.set_result(work())
+        except Exception as error:
+            self._on_error(error)
+            future.set_exception(error)
+
+    def _lost(self) -> ShardLostError:
+        spec = self._spec
+        return ShardLostError(f"lost shard 0 of {spec.name} (stage {spec.stage.index}): its process died")
+
+    @property
+    def _slowness(self) -> float:
+        """How many times as long everything takes now."""
+        return self._speed if self._loop.time() < self._slow_until else 1.0
+
+    # --- faults ----------------------------------------------------------------------------------------------------
+
+    def die(self) -> None:
+        """Fault injection: the device's process is killed, with all that it held."""
+        if not self._closed:
+            self.close()
+            self._on_lost(str(self._lost()))
+
+    def pause(self, seconds: float) -> None:
+        """Fault injection: the device stops for `seconds`."""
+        self._paused_until = self._loop.time() + seconds
+
+    async def inventory(self) -> list[Any]:
+        """Deprecated: return what the device holds."""
+        deprecated("inventory")
+        return [{"held": {name: value.shape for name, value in self.engine.values().items()}}]
+
+    def slow_down(self, factor: float, seconds: float) -> None:
+        """Fault injection: for `seconds`, jobs take `factor` times as long."""
+        self._speed = factor
+        self._slow_until = self._loop.time() + seconds
+
+    def close(self) -> None:
+        """Free the device; operations that wait for it fail with ShardLostError."""
+        self._closed = True
+        waiting = self._waiting
+        self._waiting = {}
+        for future in waiting:
+            if not future.done():
+                future.set_exception(self._lost())
+                future.exception()  # there may be no task that waits for it
+
+    # --- work ------------------------------------------------------------------------------------------------------
+
+    async def build(self) -> BuiltStage:
+        """Build the stage."""
+        engine = self.engine
+        count = engine.parameters_count
+        state = tuple(map(TensorSlice.of, engine.state_inventory()))
+        length = engine.gradient_length if hasattr(engine, "gradient_length") else len(engine.export_gradient())
+        return await self._do(
+            self._rng.uniform(0.1, BUILD_S), lambda: BuiltStage(self._shard.hash_of_new_state(), count, length, state)
+        )
+
+    def run(self, job: Job, tensors: tuple[Array, ...]) -> Awaitable[JobResult]:
+        """Start a job."""
+        seconds = self._compute_s * schedule_of(self._spec.train).cost(job.kind) * self._rng.uniform(*UNEVEN)
+        busy = seconds * self._slowness
+
+        def compute() -> JobResult:
+            times = self._times
+            if job.kind in (JobKind.FORWARD, JobKind.EVALUATE):
+                self._times = replace(times, forward=times.forward + busy)
+            else:
+                self._times = replace(times, backward=times.backward + busy)
+            return JobResult(
+                *self._shard.compute(job, tensors),
+                busy,
+                self._times,
+                *self._shard.received,
+                self._shard.tally,
+                self._shard.not_finite,
+                self._shard.take_attention_logit(),
+            )
+
+        return self._do(seconds, compute)
+
+    def submit(self, operation: Operation) -> Awaitable[Answer]:
+        """Start an operation."""
+        if isinstance(operation, effects.SavePart):
+            drawn = self._do(EXPORT_S, lambda: self._drawn(operation))
+            return self._loop.create_task(self._save_part(operation, drawn))
+        seconds = UPDATE_S if isinstance(operation, UPDATES) else EXPORT_S
+        if isinstance(operation, effects.Discard | effects.Cheat | effects.Steer):
+            seconds = 0.0
+        elif isinstance(operation, effects.Recompute):
+            seconds = self._compute_s * cost_of(operation)
+        executed = self._do(seconds, lambda: self._execute(operation))
+        beside = isinstance(operation, (*WRITES, effects.HashParameters))
+        return self._loop.create_task(self._write(operation, executed)) if beside else executed
+
+    def _execute(self, operation: Operation) -> Answer:
+        answer = self._shard.execute(operation)
+        if isinstance(answer, events.Applied | events.StateLoaded | events.StateRestored):
+            self._holds(self.engine)
+        elif isinstance(answer, events.GradientExported):
+            self._exports(self.engine)
+        return answer
+
+    async def _write(self, operation: Operation, executed: Awaitable[Answer]) -> Answer:
+        await executed
+        await asyncio.sleep(WRITE_S)
+        if self._closed:
+            raise self._lost()
+        try:
+            return self._shard.finish(operation)
+        except Exception as error:
+            self._on_error(error)
+            raise
+
+    def keep_versions(self, versions: tuple[int, ...]) -> Awaitable[None]:
+        """Keep these versions of the weights for generation. A new one is that of the last commit."""
+
+        def keep() -> None:
+            self._versions = {one: self._versions.get(one) or self.engine.values() for one in versions}
+
+        return self._do(EXPORT_S, keep)
+
+    def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> Awaitable[str]:
+        """Read a checkpoint's weights for generation, through an engine that does nothing else."""
+
+        def load() -> str:
+            reader = NumpyEngine(self._spec, 0)
+            problem = load_published(reader, self._spec, checkpoint, keys)
+            self._versions[version] = reader.values()
+            return problem
+
+        return self._do(EXPORT_S, load)
+
+    def generate(self, batch: Batch) -> Awaitable[Computed]:
+        """Start a batch. The model has no attention, so it needs no cache, and it chooses the likeliest token."""
+        return self._do(EXPORT_S, lambda: self._generate(batch))
+
+    def _generate(self, batch: Batch) -> Computed:
+        self._prompts |= {one.slot: one.prompt_tokens for one in batch.opened}
+        stage = self._spec.stage
+        inputs = batch.ids if batch.inputs is None else batch.inputs
+        if inputs is None or batch.ids is None:
+            return np.empty(0, np.int32)
+        values = self.engine.values() if self._spec.serve.only else self._versions[batch.version]
+        x_RD = forward(values, stage, inputs).hidden[-1]
+        if not stage.head:
+            return x_RD
+        chosen = []
+        row = 0
+        for (slot, length), first in zip(batch.pieces, batch.starts, strict=True):
+            rows = slice(row + max(0, self._prompts[slot] - 1 - first), row + length)
+            row = row + length
+            tokens = np.argmax(x_RD[rows] @ values["head"], 1)
+            chosen.append(tokens[: common_prefix(tokens, batch.ids[rows][1:]) + 1].tolist() or [NO_TOKEN])
+        return BatchResult(np.array([one[-1] for one in chosen]), agreed=tuple(tuple(one[:-1]) for one in chosen))
+
+    # --- parts of checkpoints: the product writes them in a thread, and a world has none -----------------------------
+
+    def _drawn(self, operation: effects.SavePart) -> tuple[Any, Any]:
+        """The real engine's tensors share its memory, and the next update may come before they are written."""
+        state = checkpoint_state(self.engine)
+        averages = self._spec.saves_averages(operation.commit, ends_early=operation.ends_early)
+        inventory = saved_inventory(state, averages=averages, moments=operation.moments)
+        names = {piece.name for piece in part_of(inventory, operation.part, operation.parts)}
+        return inventory, iter([(one, copy.deepcopy(values)) for one, values in state.named_state(names)])
+
+    async def _save_part(self, operation: effects.SavePart, drawn: Awaitable[tuple[Any, Any]]) -> Answer:
+        timeline = operation.timeline
+        commit = operation.commit
+        part = operation.part
+        writer = self._spec.writer_name(operation.parts)
+        place = PartPlace(CheckpointId(timeline, commit), self._spec.stage.index, part, operation.parts, writer)
+        inventory, tensors = await drawn
+        try:
+            store = Store.open(self._spec.checkpoint.url)
+            steps = write_in_steps(store, place, inventory, tensors, seal=seal_terms(self._spec))
+            while True:
+                try:
+                    next(steps)
+                except StopIteration as end:
+                    return events.PartSaved(timeline, commit, part, encode(end.value))
+                await asyncio.sleep(WRITE_S)
+        except Exception as error:  # an error of any store library costs this part, and nothing else
+            return events.SaveFailed(timeline, commit, describe(error))

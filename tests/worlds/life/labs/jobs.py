@@ -1,0 +1,267 @@
+"""A lab's Slurm job: what the scheduler does to it, and what `tessera slurm` does in return."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import Sequence
+from enum import Enum, auto
+from functools import partial
+
+from actors.interface.config import MeshConfig
+from actors.interface.spec import STATES
+from actors.interface.status import MeshStatus
+from actors.participant.storage.state_dir import state_folder
+from orchestrator.cli.joining.host import host_command, join_without_ticket
+from orchestrator.hosting import runner
+from orchestrator.hosting.backup import restore_backup
+from orchestrator.hosting.folder.lab_seats import idle_before_run
+from orchestrator.hosting.remembered import hosting_labs_folder, remembered_join
+from orchestrator.joining.ticket_config import is_renewed
+from orchestrator.run.local.shared_home import Place
+from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.slurm.common_start import Hold, IdleRule, Requeue, Wait
+from orchestrator.run.slurm.idle_watch import IdleState
+from orchestrator.telemetry.format.states import ABSENT
+from orchestrator.telemetry.incidents.waiting import awaited_members
+from tests.worlds.life.labs.founding import host_options
+from tests.worlds.life.labs.story import FURTHER_STEPS, IDLE_LIMIT_S, Blow, Lab
+from tests.worlds.life.machine import CLUB, Machine
+from tests.worlds.life.world import LifeWorld
+
+KILL_WAIT_S = 30.0
+"""Slurm's default time between SIGTERM and SIGKILL."""
+
+
+class JobState(Enum):
+    """Where a job is."""
+
+    QUEUED = auto()
+    RUNNING = auto()
+    SIGNALLED = auto()
+    """It saves, and goes back into the queue."""
+    HELD = auto()
+    ENDED = auto()
+    """Its commands have ended by themselves, so it is not requeued."""
+
+
+class Job:
+    """One `sbatch`, with all its attempts. Each attempt runs on other nodes. The caller polls it every second or two.
+
+    Args:
+        world: in which it runs.
+        lab: whose scheduler has it.
+        machines: the seats that its nodes take.
+        met: gets the names of what has occurred.
+        hosts: whether its first node runs `tessera host`.
+    """
+
+    def __init__(self, world: LifeWorld, lab: Lab, machines: Sequence[Machine], met: set[str], *, hosts: bool) -> None:
+        self.lab = lab
+        self.machines = machines
+        self.hosts = hosts
+        self.name = machines[0].name
+        self.state = JobState.QUEUED
+        self.starts_at = math.inf
+        """The start of its next attempt while it is queued, and else that of its last one."""
+        self.is_late = False
+        """Whether its queue has kept this attempt for long."""
+        self.exit_codes: dict[str, int] = {}
+        """Of the commands of this attempt that have returned, by their seats."""
+        self.fruitless_starts = 0
+        self.purges_snapshots = False
+        """Whether its scratch disk loses the snapshots when this attempt has ended."""
+        self.loses_home = False
+        """Whether its whole state directory is lost with them."""
+        self._world = world
+        self._met = met
+        self._queued_s = 0.0
+        self._rules: dict[str, IdleRule] = {}
+        self._signalled_at = math.inf
+        self._begin = 0.0
+        """The world's time before which the next attempt is not eligible."""
+        self._is_held = False
+        self._requeues = 0
+        self._submissions = 1
+        self._continues = False
+        self._settings: Sequence[str] = ()
+        self.awaited = ""
+        """What its log has last said that it waits for; empty while it does not wait."""
+
+    def submit(self, at: float) -> None:
+        """Queue an attempt that is eligible from a time on."""
+        self._queued_s = self._world.kernel.rng.uniform(1.0, self.lab.queue_s)
+        self.state = JobState.QUEUED
+        self.starts_at = max(at, self._world.now) + self._queued_s
+
+    def submit_again(self, at: float, *, continues: bool = False, settings: Sequence[str] = ()) -> None:
+        """Run `sbatch` once more, with `--continue` or without. An attempt that is queued is cancelled.
+
+        Only the host's command gets the `settings`.
+        """
+        self._settings = settings
+        self._submissions += 1
+        self._requeues = 0
+        self._begin = 0.0
+        self.fruitless_starts = 0
+        self._continues = continues
+        self.submit(at)
+
+    def poll(self) -> None:
+        """Do what is due. Raises Violation if a signalled job needs longer than Slurm waits."""
+        world = self._world
+        has_ended = all(program.has_ended for machine in self.machines for program in machine.programs)
+        if self.state is JobState.QUEUED and world.now >= self.starts_at:
+            self._start()
+        elif self.state is JobState.RUNNING and has_ended:
+            self.state = JobState.ENDED
+        elif self.state is JobState.RUNNING and world.now >= self.starts_at + self.lab.time_limit_s:
+            self._met.add("time limit")
+            self._tell("nears its time limit")
+            self._signal()
+        elif self.state is JobState.RUNNING:
+            self._limit_idling()
+        elif self.state is JobState.SIGNALLED and has_ended:
+            self._requeue()
+        elif self.state is JobState.SIGNALLED and world.now > self._signalled_at + KILL_WAIT_S:
+            raise world.violation(f"the job of {self.name} has not ended {KILL_WAIT_S:.0f} s after its signal")
+
+    def strike(self, blow: Blow, away_s: float = 0.0) -> bool:
+        """Take the job's nodes away, and return whether it has had any. Slurm requeues it for `away_s` later."""
+        is_alive = not all(program.has_ended for machine in self.machines for program in machine.programs)
+        if not is_alive or self.state not in (JobState.RUNNING, JobState.SIGNALLED):
+            return False
+        self._tell(f"FAULT: {blow}")
+        self._begin = max(self._begin, self._world.now + away_s)
+        if blow is Blow.PREEMPTION:
+            self._signal()
+            return True
+        for machine in self.machines:
+            if blow is Blow.KILL and machine.home is not None:
+                self._world.end_participant(machine.home)
+            self._world.switch_off(machine, 0.0)
+            if blow is Blow.NODE_FAILURE:  # the home folder itself is on another machine
+                self._world.page_cache.lose(machine.folder, self._world.kernel.rng)
+        self._requeue()
+        return True
+
+    def _start(self) -> None:
+        world = self._world
+        self.state = JobState.RUNNING
+        self.starts_at = world.now
+        self.is_late = self._queued_s > IDLE_LIMIT_S / 2
+        self.exit_codes = {}
+        self._rules = {}
+        self.fruitless_starts += 1
+        self._tell(f"starts after {self._queued_s:.0f} s in its queue")
+        if self.is_late:
+            self._met.add("late job")
+        for machine in self.machines:
+            machine.refusal = ""
+            machine.job_ends_at = world.now + self.lab.time_limit_s
+            machine.job = Place(machine.name, job=f"{self.name} {self._submissions}", requeues=str(self._requeues))
+            if machine.peer:
+                world.hub.move(machine.peer)
+            world.start(machine, partial(self._command, machine))
+
+    def _command(self, machine: Machine) -> None:
+        world = self._world
+        console = world.console(machine)
+        if self.hosts and machine is self.machines[0]:
+            further = [f"train.steps={FURTHER_STEPS}", *self._settings] if self._continues else []
+            code = host_command(host_options(continues=self._continues, set=further), "", console, world.system)
+        elif (folder := hosting_labs_folder(f"{CLUB}/{machine.name}")) is not None:
+            code = join_without_ticket(folder, [], "", console, world.system, continues=self._continues)
+        else:
+            ticket, settings = remembered_join(f"{CLUB}/{machine.name}", [])
+            code = runner.join(
+                Ticket.decode(ticket, is_renewed), settings, console, world.system, continues=self._continues
+            )
+        self.exit_codes[machine.name] = code
+
+    def _signal(self) -> None:
+        if self.state is JobState.RUNNING:
+            self.state = JobState.SIGNALLED
+            self._signalled_at = self._world.now
+            for machine in self.machines:
+                for program in machine.programs:
+                    program.terminate()
+
+    def _requeue(self) -> None:
+        self._requeues += 1
+        if self.purges_snapshots:
+            self.purges_snapshots = False
+            self._met.add("purged snapshots")
+            self._tell("FAULT: its snapshots are purged")
+            for machine in self.machines:
+                shutil.rmtree(machine.folder / machine.name / STATES, ignore_errors=True)
+            if self.loses_home and self.machines[0].backups:
+                self._restore(self.machines[0])
+        self.loses_home = False
+        if self._is_held:
+            self.state = JobState.HELD
+        else:
+            self.submit(self._begin)
+
+    def _restore(self, machine: Machine) -> None:
+        self._met.add("return from the keys")
+        self._tell("FAULT: its state directory is lost, and is restored from a backup of the keys")
+        with machine.in_use():
+            shutil.rmtree(state_folder())
+            restore_backup(machine.backups[-1])
+        for _, invariants in self._world.runs.values():
+            invariants.not_saved(machine.peer)  # its vote is older than what it has sent
+
+    def _limit_idling(self) -> None:
+        """Do what `IdleWatch` does on each node."""
+        world = self._world
+        now = world.wall() + self.lab.clock_off_s
+        for machine in self.machines:
+            if machine.name in self.exit_codes or not machine.programs:
+                continue
+            state = _idle_state(machine)
+            if not state.mesh.idle_limit_s:
+                continue
+            self.awaited = state.awaited
+            status = machine.runtime.status() if state.awaited and machine.runtime else None
+            if status is not None and _has_stale_replica(status):
+                self._met.add("wait for a disk")
+            if state.has_stepped:
+                self.fruitless_starts = 0
+            if machine.name not in self._rules:
+                self._rules[machine.name] = IdleRule(
+                    state.mesh.idle_limit_s,
+                    state.mesh.common_start_s,
+                    queued_s=self._queued_s,
+                    fruitless_starts=max(0, self.fruitless_starts - 1),
+                )
+            for effect in self._rules[machine.name].handle(now, state.awaited, has_stepped=state.has_stepped):
+                match effect:
+                    case Wait(awaited, until):
+                        self._tell(f"keeps its nodes for {until - now:.0f} s: {awaited}")
+                    case Requeue(awaited, begin):
+                        self._tell(f"requeues for the common start in {begin - now:.0f} s: {awaited}")
+                        self._met.add("common start")
+                        self._begin = world.now + begin - now
+                        self._signal()
+                    case Hold(awaited):
+                        self._tell(f"is held: {awaited}")
+                        self._is_held = True
+                        self._signal()
+
+    def _tell(self, text: str) -> None:
+        self._world.tell(self.machines[0], f"JOB {text}")
+
+
+def _idle_state(machine: Machine) -> IdleState:
+    if (runtime := machine.runtime) is None:
+        return idle_before_run(machine.folder, MeshConfig())
+    has_advanced = len({record.slot for record in runtime.log.records}) > 1
+    return IdleState(runtime.spec.mesh, awaited_members(runtime.status()), has_stepped=has_advanced)
+
+
+def _has_stale_replica(status: MeshStatus) -> bool:
+    """Whether the run waits for a lab although another one with that stage is here."""
+    disks = status.awaited.disks if status.awaited else {}
+    here = (member for member in status.participants if member.state not in ABSENT)
+    return any(member.stage in disks and member.name not in disks[member.stage] for member in here)

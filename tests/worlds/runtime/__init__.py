@@ -1,0 +1,1 @@
+"""Worlds of whole participants: the real runtime with its clock, network and shards replaced."""
