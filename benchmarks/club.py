@@ -14,7 +14,7 @@ from typing import Any
 
 from benchmarks.testbed.netlab.club import Club, Friend, club, from_guide, say
 from benchmarks.testbed.netlab.lab import unavailable
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LARGE_MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"

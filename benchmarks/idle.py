@@ -19,7 +19,7 @@ from benchmarks import members
 from benchmarks.open.journey import FLAKY, PACE, Story, settings_in
 from benchmarks.testbed.loopback_club import loopback_club
 from benchmarks.testbed.netlab.club import Friend, say
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 
 SETTLE_S = 30.0
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from benchmarks.testbed.cluster import SMALL_MODEL, bench_cluster, step_durations
 from benchmarks.testbed.verify import find_problems
-from orchestrator.scenarios.trace import read_trace
+from orchestrator.config.scenarios.trace import read_trace
 from tests.worlds.elastic.trace_replay import Replay, TraceSetting
 
 QUIET_STEPS = 100

@@ -12,7 +12,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 
 PUBLISHED = ROOT / "benchmarks" / "data"
 """The trainings behind the tables of the studies."""

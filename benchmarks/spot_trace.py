@@ -9,7 +9,7 @@ import argparse
 import random
 import sys
 
-from orchestrator.scenarios.trace import TraceLine
+from orchestrator.config.scenarios.trace import TraceLine
 from tests.worlds.elastic.trace_replay import TraceSetting, trace_world
 
 MACHINES = 26

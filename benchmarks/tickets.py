@@ -19,7 +19,7 @@ from typing import Any
 
 from benchmarks.testbed.cluster import BenchCluster, bench_cluster
 from benchmarks.testbed.cpu_usage import CpuUsage
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 
 RUN_ID = "with-a-ticket"
 SETTINGS = [

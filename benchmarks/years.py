@@ -29,17 +29,17 @@ from actors.participant.storage.state_dir import mail_folder
 from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.security.identity import Identity
 from checkpoint.storage.bundles import Bundle
-from orchestrator.doctor.greeting import Greeter
-from orchestrator.hosting.folder.host_record import Training
-from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.formats.versions import Phase, Source, Version, VersionState
-from orchestrator.hosting.log.changes import ClubFile, Intention, JudgeFile, OfferFile
-from orchestrator.hosting.log.club_log import ClubLog
-from orchestrator.hosting.log.ordering import Ordering
-from orchestrator.hosting.log.state import ClubState
-from orchestrator.hosting.network.asking import Network, Result
-from orchestrator.hosting.network.mail import Courier
-from orchestrator.hosting.versions.starts import next_run
+from orchestrator.club.folder.host_record import Training
+from orchestrator.club.formats.notice import Notice
+from orchestrator.club.formats.versions import Phase, Source, Version, VersionState
+from orchestrator.club.log.changes import ClubFile, Intention, JudgeFile, OfferFile
+from orchestrator.club.log.club_log import ClubLog
+from orchestrator.club.log.ordering import Ordering
+from orchestrator.club.log.state import ClubState
+from orchestrator.club.network.asking import Network, Result
+from orchestrator.club.network.mail import Courier
+from orchestrator.club.versions.starts import next_run
+from orchestrator.run.doctor.greeting import Greeter
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import DAY_S, Player
 from tests.worlds.life.story import Chapter, Life, Plan
@@ -215,7 +215,13 @@ class AgingClub(Player):
         kind = type(lru_cache(len))
         for cache in [one for one in gc.get_objects() if type(one) is kind]:
             if str(cache.__module__).startswith(
-                ("orchestrator.hosting", "orchestrator.trustee", "orchestrator.saved", "checkpoint", "actors")
+                (
+                    "orchestrator.club",
+                    "orchestrator.artifacts.trustee",
+                    "orchestrator.artifacts.saved",
+                    "checkpoint",
+                    "actors",
+                )
             ):
                 cache.cache_clear()
         world = self._counts

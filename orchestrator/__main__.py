@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 
-from orchestrator.installation.import_path import HiddenPackageError, check_packages
+from orchestrator.environment.installation.import_path import HiddenPackageError, check_packages
 from orchestrator.run.participants.secret_arguments import hide_own_arguments
 
 YOUNG_OBJECTS = 50_000

@@ -16,20 +16,20 @@ from rich.console import Console
 from actors.interface.config import MeshConfig
 from actors.interface.status import RunPhase
 from actors.limits.allowance import LEAVE
+from orchestrator.club.folder.lab_seats import idle_before_run
+from orchestrator.club.folder.progress_note import ProgressNotes
+from orchestrator.club.formats.versions import DraftedRun
+from orchestrator.club.life.events import RunEnded
+from orchestrator.club.member_page.command_routes import HandOver
+from orchestrator.club.member_page.page import MemberPage
+from orchestrator.club.member_page.server import RunNow
+from orchestrator.club.system import CommandSystem, Run
 from orchestrator.config.run_config import RunConfig
-from orchestrator.hosting.folder.lab_seats import idle_before_run
-from orchestrator.hosting.folder.progress_note import ProgressNotes
-from orchestrator.hosting.formats.versions import DraftedRun
-from orchestrator.hosting.life.events import RunEnded
-from orchestrator.hosting.system import CommandSystem, Run
-from orchestrator.joining.background import comes_back, start_other
-from orchestrator.member_page.command_routes import HandOver
-from orchestrator.member_page.page import MemberPage
-from orchestrator.member_page.server import RunNow
-from orchestrator.output.standard_streams import finish_output
+from orchestrator.environment.output.standard_streams import finish_output
 from orchestrator.run.driver import EXIT_CODES
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
+from orchestrator.run.joining.background import comes_back, start_other
 from orchestrator.run.slurm.idle_watch import IdleState, idle_limited
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE

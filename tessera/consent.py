@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.output.standard_streams import can_ask
+from orchestrator.environment.output.standard_streams import can_ask
 from sharding.config import ModelConfig
 from sharding.parts import UsedPart, find_part
 from sharding.sections import Sections

@@ -50,10 +50,10 @@ def _check_reading(data: DataConfig) -> None:
 
 def check_run(command: str, config: RunConfig) -> None:
     """Raise ValueError for what a command that trains or serves would refuse at its start."""
+    from orchestrator.open_run.admission.preflight import check_public_url
     from orchestrator.run.checkpoints.resume import check_choice
     from orchestrator.run.features.evaluations import check_tasks
     from orchestrator.run.preparation.resolve import check_has_corpus, check_schedules, with_run_id
-    from orchestrator.run.public.preflight import check_public_url
 
     config = check_preparation(config, REPORT if command == "reference" else OF_A_RUN)
     runs.check_command(command, config)
@@ -69,7 +69,7 @@ def check_run(command: str, config: RunConfig) -> None:
         data = dataclasses.replace(config.data, lengthens_rows=False)
         check_schedules(with_run_id(dataclasses.replace(config, train=train, data=data)))
     if command == "reference":
-        from orchestrator.reference.command import check_reference  # it imports torch
+        from orchestrator.run.reference.command import check_reference  # it imports torch
 
         check_reference(config)
         return
@@ -80,7 +80,7 @@ def check_run(command: str, config: RunConfig) -> None:
     if account not in ("", "list"):
         find_part("account", account)
     if config.serve.answers:
-        from orchestrator.run.answering.run_gateway import listen_address  # it imports a web server
+        from orchestrator.inference.answering.run_gateway import listen_address  # it imports a web server
 
         listen_address(config.serve.listen)
     if config.telemetry.eval_tasks:

@@ -9,11 +9,11 @@ from pathlib import Path
 from rich.console import Console
 
 from orchestrator.config.run_config import RunConfig
-from orchestrator.joining.background import comes_back, start_again
-from orchestrator.joining.role import RunEnded
-from orchestrator.joining.system import Run, RunningSystem
-from orchestrator.output.standard_streams import finish_output
+from orchestrator.environment.output.standard_streams import finish_output
 from orchestrator.run.ending.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
+from orchestrator.run.joining.background import comes_back, start_again
+from orchestrator.run.joining.role import RunEnded
+from orchestrator.run.joining.system import Run, RunningSystem
 from orchestrator.run.local.sleep import WorkClock
 from tessera import runs
 from tessera.consent import check_parts

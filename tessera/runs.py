@@ -76,7 +76,7 @@ def run(
     for note in unused_by_command(command, config, starts_cluster=starts_cluster):
         console.print(note.line, highlight=False, markup=False, soft_wrap=True)
     if command == "reference":
-        from orchestrator.reference.command import run_reference_command
+        from orchestrator.run.reference.command import run_reference_command
 
         code = run_reference_command(config, command_line, console, watcher.watch, routes)
     else:
@@ -101,7 +101,7 @@ def run_command(
     """Do what `run` does, and return the exit code of the process. In a Ray job, that is 0 also after a clean stop."""
     watcher = watcher or command_watcher(config, console)
     if config.public.page and not config.public.install:
-        from orchestrator.public_page.offered_wheel import ask_to_publish
+        from orchestrator.open_run.public_page.offered_wheel import ask_to_publish
 
         ask_to_publish(console)
     try:

@@ -24,7 +24,7 @@ from unittest import mock
 from actors.interface.errors import reason
 from orchestrator.config.run_config import SLURM, RunConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.output.working_folder import restore_working_folder
+from orchestrator.environment.output.working_folder import restore_working_folder
 from orchestrator.run.local.local_cluster import is_local_cluster, leave_cluster, use_loopback, worker_python_path
 from sharding.parts import PartError
 from tessera.sources import PREFIX, SourceWriter, written_source

@@ -105,7 +105,7 @@ def reference(
     followed = os.fspath(routes.folder if isinstance(routes, Result) else routes)
 
     def train(loaded: RunConfig, console: Console, watch: Watch) -> int:
-        from orchestrator.reference.command import run_reference_command
+        from orchestrator.run.reference.command import run_reference_command
 
         loaded = _with_free_folder(loaded, "-reference")
         return run_reference_command(loaded, "tessera.testing.reference()", console, watch, followed)
@@ -163,7 +163,7 @@ def _run(
 
 def _prepared(path: str | None, layers: list[Mapping[str, Any]], arguments: list[str], follows: str = "") -> RunConfig:
     """Return the config with its parts, and without the outputs that need Ray, a port or another process."""
-    from orchestrator.saved.continued_config import load_for
+    from orchestrator.artifacts.saved.continued_config import load_for
     from tessera.own_parts import prepared
 
     config = prepared(load_for("simulate", path, arguments, layers=layers, warn=_warn, follows=follows))

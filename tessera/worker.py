@@ -26,15 +26,15 @@ from rich.console import Console
 
 from actors.interface.errors import problem, reason
 from checkpoint.storage.written_paths import without_file_url
+from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.config.job_files import check_outside_job, with_upload_hint
 from orchestrator.config.loading import as_settings, given_keys, paths_in_sources
 from orchestrator.config.paths import OF_A_RUN, REPORT
 from orchestrator.config.run_config import RunConfig
-from orchestrator.output.standard_streams import FILE_WIDTH
+from orchestrator.environment.output.standard_streams import FILE_WIDTH
 from orchestrator.run.ending.own_process import prepare_own_process
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.participants.names import run_name
-from orchestrator.saved.continued_config import load_for
 from sharding.parts import PartError
 from tessera import runs
 from tessera.callbacks import CallbackList, Event, Result, Step
@@ -146,9 +146,9 @@ def _load_config(caller: Caller, **settings: Any) -> object:
 
 
 def _plan(caller: Caller, participants: str, tokens: float, trial: str = "", **settings: Any) -> object:
-    from orchestrator.output.files import plain
+    from orchestrator.environment.output.files import plain
     from orchestrator.planning.command import make_plan, plan_json
-    from orchestrator.trial.prices import with_trial
+    from orchestrator.planning.trial.prices import with_trial
 
     config = _config(caller, **settings)
     config = with_trial(for_planning(config, source_writer("plan", config, caller.ray)), trial)
@@ -159,12 +159,12 @@ def _plan(caller: Caller, participants: str, tokens: float, trial: str = "", **s
 def _export(
     caller: Caller, place: str, commit: int | None, base: str, folder: str, version: int = 0, **options: Any
 ) -> object:
-    from orchestrator.export.export import DTYPES, export_model
-    from orchestrator.export.new_folder import local_folder
-    from orchestrator.export.saved_model import with_saved_model
-    from orchestrator.hosting.folder.club_folder import checkpoint_place
-    from orchestrator.hosting.job_end import check_newest_is_final
-    from orchestrator.hosting.system import System
+    from orchestrator.artifacts.export.export import DTYPES, export_model
+    from orchestrator.artifacts.export.new_folder import local_folder
+    from orchestrator.artifacts.export.saved_model import with_saved_model
+    from orchestrator.club.folder.club_folder import checkpoint_place
+    from orchestrator.club.job_end import check_newest_is_final
+    from orchestrator.club.system import System
 
     if options["dtype"] not in DTYPES:
         raise ValueError(f"dtype={options['dtype']!r} must be one of {', '.join(DTYPES)}.")
@@ -179,8 +179,8 @@ def _export(
 def _generate(
     caller: Caller, place: str, commit: int | None, base: str, prompt: str, max_tokens: int | None, sampling: Any
 ) -> object:
-    from orchestrator.export.generation import load_model
-    from orchestrator.export.saved_model import with_saved_model
+    from orchestrator.artifacts.export.generation import load_model
+    from orchestrator.artifacts.export.saved_model import with_saved_model
     from sharding.model.sampling import Sampling
 
     model = with_saved_model(place, commit, base, load_model, caller.warn)
@@ -188,20 +188,20 @@ def _generate(
 
 
 def _versions(caller: Caller, run_id: str) -> object:
-    from orchestrator.hosting.folder.club_folder import versions_json
+    from orchestrator.club.folder.club_folder import versions_json
 
     return versions_json(run_id)
 
 
 def _backup(caller: Caller, file: str) -> object:
-    from orchestrator.hosting.backup import write_backup
+    from orchestrator.club.backup import write_backup
 
     check_outside_job("file", file)
     return write_backup(Path(file).expanduser())
 
 
 def _restore(caller: Caller, file: str) -> object:
-    from orchestrator.hosting.backup import restore_backup
+    from orchestrator.club.backup import restore_backup
 
     return restore_backup(Path(file).expanduser()).clubs
 
@@ -224,7 +224,7 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     settings = request["arguments"]
     options = settings.pop("options", None)
     if options:
-        from orchestrator.hosting.host_config import host_config
+        from orchestrator.club.host_config import host_config
 
         config, given = host_config(
             settings["path"], settings["arguments"], options["name"], layers=settings["layers"], warn=caller.warn
@@ -261,8 +261,8 @@ def _host(
     watcher: runs.Watcher,
 ) -> int:
     """Take part in one run of a club, and return the exit code. Raises StartAgainError if the club is in another."""
-    from orchestrator.hosting import runner
-    from orchestrator.hosting.host import HostOptions, training_of
+    from orchestrator.club import runner
+    from orchestrator.club.host import HostOptions, training_of
     from tessera.club_system import CalledMachine
 
     runs.check_command("host", config)

@@ -1,4 +1,6 @@
-"""The socket over which gateways ask a participant for tokens; `orchestrator.serving.client` is the other end.
+"""The socket over which gateways ask a participant for tokens.
+
+`orchestrator.inference.serving.client` is the other end.
 
 A Ray call for each token would cost milliseconds of processor time. The socket is as private as Ray's own: it listens
 on loopback unless the gateway is on another node of the cluster, and a connection begins with a secret from a Ray call.

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.result_cache import ResultCache
 from orchestrator.config.loading import load
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 
 HOME_CONFIG = ROOT / "cluster_configs" / "runs" / "mixed_homes.yaml"
 PARTS = ("scratch", "finetuning", "loopback")

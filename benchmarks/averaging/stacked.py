@@ -18,7 +18,7 @@ from torch.nn import functional
 from actors.steps.averaging.in_process import sum_of_replicas
 from actors.steps.consensus.round_trace import AveragedChunks
 from orchestrator.config.run_config import RunConfig
-from orchestrator.reference.flowing import Part, clipped_average
+from orchestrator.run.reference.flowing import Part, clipped_average
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.model.rotary import rotary_tables
 from sharding.model.stage import whole_model

@@ -14,10 +14,10 @@ from benchmarks.result_cache import ResultCache
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.routes import RoundRoutes
-from orchestrator.reference.training import Learner, ReferenceStep, WholeModel, train_steps
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.reference.local_steps import ReplicatedModel
+from orchestrator.run.reference.routes import RoundRoutes
+from orchestrator.run.reference.training import Learner, ReferenceStep, WholeModel, train_steps
 from sharding.model.stage import whole_model
 
 COMMON = ["layout.stages=4", "codec.name=dense"]

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from sharding.plan.partition import StageSpec, partition
 from sharding.plan.presets import matrix_parameters
 

@@ -12,7 +12,7 @@ from rich.progress import Progress
 
 from actors.interface.fault_schedule import CHEATS
 from orchestrator.config.loading import load
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 
 HOME_CONFIG = ROOT / "cluster_configs" / "runs" / "mixed_homes.yaml"
 PARTS = ("cost", "cheats", "honest", "local", "rounds", "low-loss")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.result_cache import PUBLISHED, add_stored_option
 from checkpoint.compat.moved import warn
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 
 OUTPUT = Path("outputs/bench-codecs")
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import CorpusTokens, OpenTokens
-from orchestrator.reference.training import ReferenceStep, train_whole_model
+from orchestrator.run.reference.training import ReferenceStep, train_whole_model
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.interface import StageModule
 from sharding.model.stage import whole_model

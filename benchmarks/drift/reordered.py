@@ -21,7 +21,7 @@ from actors.steps.core.setup import TrainConfig
 from benchmarks.codecs.contenders import CONFIGURED
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.training import ReferenceStep, train_whole_model
+from orchestrator.run.reference.training import ReferenceStep, train_whole_model
 from sharding.codecs.base import Array, Arrays, Known
 from sharding.codecs.boundary import Boundary, build_boundaries
 from sharding.codecs.formats import Direction

@@ -15,10 +15,10 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part
+from orchestrator.artifacts.export.saved_model import SavedModel, open_saved_model
+from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.loading import as_yaml
 from orchestrator.config.run_config import RunConfig
-from orchestrator.export.saved_model import SavedModel, open_saved_model
-from orchestrator.saved.saved_tokenizer import save_tokenizer
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.engine import ServingEngine

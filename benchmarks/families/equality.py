@@ -13,10 +13,10 @@ from torch import Tensor
 from benchmarks.families import plain
 from benchmarks.families.chain import Chain, answer
 from benchmarks.families.tiny_models import save_tiny_model
+from orchestrator.artifacts.export.export import export_model
+from orchestrator.artifacts.export.generation import load_model
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.export.export import export_model
-from orchestrator.export.generation import load_model
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.config import ModelConfig
 from sharding.model.sampling import GREEDY

@@ -12,10 +12,10 @@ from benchmarks.finetune.peer import batch_of
 from benchmarks.finetune.text import MODEL, write_prose
 from benchmarks.serve.served_run import served
 from benchmarks.testbed.cluster import BenchCluster, bench_cluster
+from orchestrator.artifacts.export.export import export_model
+from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.export.export import export_model
-from orchestrator.export.saved_model import open_saved_model
 from orchestrator.run.preparation.resolve import resolve_config
 
 MODELS = {"gpt2": "openai-community/gpt2", "smollm2": MODEL}

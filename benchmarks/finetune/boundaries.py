@@ -27,14 +27,14 @@ from checkpoint.format.slices import TensorSlice
 from checkpoint.part_writer import WriteSizes
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part
+from orchestrator.artifacts.export.export import export_model
+from orchestrator.artifacts.export.saved_model import open_saved_model
+from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.export.export import export_model
-from orchestrator.export.saved_model import open_saved_model
-from orchestrator.reference.training import train_whole_model
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.saved.saved_tokenizer import save_tokenizer
+from orchestrator.run.reference.training import train_whole_model
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.preparation import calibration_length
 from sharding.codecs.whole_model import Crossings

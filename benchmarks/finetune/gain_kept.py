@@ -24,10 +24,10 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.planning.traffic_settings import with_tuning_settings
-from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.routes import regular_routes
-from orchestrator.reference.training import train_steps, train_whole_model
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.reference.local_steps import ReplicatedModel
+from orchestrator.run.reference.routes import regular_routes
+from orchestrator.run.reference.training import train_steps, train_whole_model
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.whole_model import Crossings
 from sharding.model.loss import mean_cross_entropy

@@ -16,7 +16,7 @@ from benchmarks.labs.replay import RESTART_S, Outcome, Replay
 from benchmarks.labs.schedulers import DrawnQueue, Scheduler, TracedQueue, read_trace
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
 from orchestrator.planning.majority_cuts import MajorityCuts

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from benchmarks.labs.schedulers import Job, Scheduler
+from orchestrator.club.switching import rule
 from orchestrator.config.run_config import RunConfig
-from orchestrator.hosting.switching import rule
 from orchestrator.planning.majorities.holdings import majority_of
 from orchestrator.planning.majority_cuts import MajorityCuts
 from orchestrator.run.slurm import common_start

@@ -15,7 +15,7 @@ from benchmarks.testbed.virtual_steps import STEPS, virtual_steps
 from benchmarks.wan.sized_engine import SizedEngine
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.command import make_plan
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.plan_text import settings

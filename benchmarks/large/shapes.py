@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from orchestrator.export.safetensors_files import Floats, Weight, row_ranges, write_shards
+from orchestrator.artifacts.export.safetensors_files import Floats, Weight, row_ranges, write_shards
 from sharding.config import ModelConfig
 from sharding.plan.partition import whole_stage
 from sharding.pretrained.config_file import config_of

@@ -34,22 +34,22 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.cli.joining.contributor import contribute
 from orchestrator.cli.joining.join import How
+from orchestrator.club.remembered import remembered_join
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.doctor.greeting import Greeter
-from orchestrator.hosting.remembered import remembered_join
-from orchestrator.joining.background import comes_back
-from orchestrator.joining.clock import Clock
-from orchestrator.joining.minimums import Machine
-from orchestrator.joining.role import RunEnded
-from orchestrator.joining.system import Run, RunningSystem
-from orchestrator.joining.ticket_config import joining_config
+from orchestrator.open_run.admission.files import OwnerFiles
+from orchestrator.open_run.admission.line import PublicLine
+from orchestrator.open_run.admission.messages import read_request
+from orchestrator.open_run.admission.service import DoorService
+from orchestrator.open_run.contributor.minimums import Machine
+from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.driver import EXIT_CODES
+from orchestrator.run.joining.background import comes_back
+from orchestrator.run.joining.clock import Clock
+from orchestrator.run.joining.role import RunEnded
+from orchestrator.run.joining.system import Run, RunningSystem
+from orchestrator.run.joining.ticket_config import joining_config
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.run.public.files import OwnerFiles
-from orchestrator.run.public.line import PublicLine
-from orchestrator.run.public.messages import read_request
-from orchestrator.run.public.service import DoorService
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Quality
 from orchestrator.testing.runtime.home import Home

@@ -18,7 +18,7 @@ from actors.steps.pipeline.messages import Backward, Forward
 from benchmarks.cheating.checked_run import MODEL, SourceCode
 from benchmarks.open.engine_world import OpenEngineWorld, open_spec
 from orchestrator.config.loading import load
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.runtime.faults import begin

@@ -15,7 +15,7 @@ from actors.steps.core.arrays import chunk_size
 from actors.steps.core.setup import StepSetup
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.installation.run_configs import MIXED_CROWD, RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import MIXED_CROWD, RUN_CONFIGS
 from orchestrator.planning.layouts import host_time
 from orchestrator.planning.layouts.forecasts import RunLayout
 from orchestrator.planning.layouts.lab_placement import LabPlacements

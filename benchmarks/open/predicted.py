@@ -12,7 +12,7 @@ from pathlib import Path
 import yaml
 
 from orchestrator.config.loading import given_keys, load
-from orchestrator.installation.run_configs import MIXED_CROWD, OPEN_PARTICIPANTS, RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import MIXED_CROWD, OPEN_PARTICIPANTS, RUN_CONFIGS
 from orchestrator.planning.break_even import paying_uplink
 from orchestrator.planning.closed_run import differing_settings
 from orchestrator.planning.command import make_plan

@@ -9,10 +9,10 @@ from actors.interface.status import ContributorStatus, MeshStatus, ParticipantSt
 from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.useful_uplink import MBIT
 from orchestrator.config.run_config import RunConfig
+from orchestrator.open_run.admission.door import Admitted, Applicant, Door
+from orchestrator.open_run.admission.seating import Seating
 from orchestrator.planning.machines.known_cards import GEFORCE_SHARE
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.run.public.door import Admitted, Applicant, Door
-from orchestrator.run.public.seating import Seating
 from orchestrator.testing.world import Condition
 from tests.worlds.steps.open_world import Member, OpenStepWorld
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from benchmarks.finetune.mesh_runs import simulated
 from benchmarks.preference.pairs import write_pairs
 from orchestrator.config.loading import load
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.preparation.resolve import resolve_data
 
 CLUB = str(RUN_CONFIGS / "club.yaml")

@@ -15,7 +15,7 @@ from rich.console import Console
 from benchmarks.quality.arms import ARMS, EXACT, FULL, HOME, MAIN, SMALL
 from benchmarks.quality.open_run.designs import WIDTH, other_arms, study_scale, trial_arms
 from benchmarks.result_cache import PUBLISHED, ResultCache, add_stored_option
-from orchestrator.trial.scale import WIDTHS
+from orchestrator.planning.trial.scale import WIDTHS
 
 OUTPUT = Path("outputs/bench-quality")
 RECIPES = "recipes"
@@ -83,8 +83,8 @@ def _open_study(given: argparse.Namespace) -> dict[str, float]:
 def _designs(given: argparse.Namespace, cache: ResultCache, deadline: float) -> dict[str, float]:
     from benchmarks.quality.open_run.figures import figures_of
     from benchmarks.quality.open_run.study import finished, train_missing
-    from orchestrator.trial.display import loss_table, plot, sample_table
-    from orchestrator.trial.results import Results
+    from orchestrator.planning.trial.display import loss_table, plot, sample_table
+    from orchestrator.planning.trial.results import Results
 
     scale = study_scale(given.width or WIDTH)
     own = trial_arms(scale)

@@ -28,9 +28,9 @@ from benchmarks.quality.arms import HOME, Arm, Size
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import CorpusTokens, OpenTokens
-from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.training import Learner, ReferenceStep, WholeModel, train_steps
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.reference.local_steps import ReplicatedModel
+from orchestrator.run.reference.training import Learner, ReferenceStep, WholeModel, train_steps
 from sharding.codecs.coefficients import table_size
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.model.loss import mean_cross_entropy

@@ -39,7 +39,7 @@ from benchmarks.serve.peer import (
 from benchmarks.serve.served_run import Completion, ServedRun, served
 from benchmarks.testbed.cluster import BenchCluster
 from orchestrator.config.given import from_file
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.device_choice import prepare_device

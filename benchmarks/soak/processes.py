@@ -16,7 +16,7 @@ from rich.console import Console
 from actors.interface.clock import Clock
 from actors.participant.event_log import EventLog
 from benchmarks.soak.recorded_run import STEP_S, RecordedRun
-from orchestrator.output.files import write_atomic
+from orchestrator.environment.output.files import write_atomic
 from orchestrator.run.monitoring.monitor import CommitOrder
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.report.totals import StepFigures

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.config.loading import load
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 
 STAGES: Final = 4
 LINK_MBPS: Final = 1

@@ -9,18 +9,18 @@ from pathlib import Path
 
 import torch
 
+from orchestrator.club.folder.settings import DEFAULTS
+from orchestrator.club.formats.versions import Source, Version, VersionState, is_worse
+from orchestrator.club.versions.learned_rows import with_replay
+from orchestrator.club.versions.version_data import empty_data_folder
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.lessons.scores import Scores
 from orchestrator.data.samples.microbatches import Microbatches
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.hosting.folder.settings import DEFAULTS
-from orchestrator.hosting.formats.versions import Source, Version, VersionState, is_worse
-from orchestrator.hosting.versions.learned_rows import with_replay
-from orchestrator.hosting.versions.version_data import empty_data_folder
-from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.reference.training import ReferenceStep, train_whole_model
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.reference.training import ReferenceStep, train_whole_model
 from sharding.model.stage import whole_model
 
 

@@ -26,24 +26,24 @@ MODULES = {
     "checkpoint.slices": "checkpoint.format.slices",
     "checkpoint.store": "checkpoint.storage.store",
     "checkpoint.writer": "checkpoint.part_writer",
-    "orchestrator.cli.joining.background": "orchestrator.joining.background",
-    "orchestrator.cli.joining.packages": "orchestrator.joining.packages",
+    "orchestrator.cli.joining.background": "orchestrator.run.joining.background",
+    "orchestrator.cli.joining.packages": "orchestrator.run.joining.packages",
     "orchestrator.cli.joining.join_lock": "orchestrator.run.local.join_lock",
-    "orchestrator.cli.reference": "orchestrator.reference.command",
-    "orchestrator.hosting.folder.clock": "orchestrator.joining.clock",
-    "orchestrator.ledger.chain": "orchestrator.verification.proven_run",
+    "orchestrator.cli.reference": "orchestrator.run.reference.command",
+    "orchestrator.club.folder.clock": "orchestrator.run.joining.clock",
+    "orchestrator.telemetry.ledger.chain": "orchestrator.artifacts.verification.proven_run",
     "orchestrator.planning.layouts.configured": "orchestrator.planning.run_plan",
     "orchestrator.planning.layouts.large_models": "orchestrator.planning.compat.large_models",
     "orchestrator.planning.layouts.loss_table": "orchestrator.planning.compat.loss_table",
-    "orchestrator.run.checkpoints.changed_settings": "orchestrator.saved.changed_settings",
-    "orchestrator.run.checkpoints.format_1": "orchestrator.saved.format_1",
-    "orchestrator.run.checkpoints.pretrained_folders": "orchestrator.saved.pretrained_folders",
-    "orchestrator.run.checkpoints.saved_tokenizer": "orchestrator.saved.saved_tokenizer",
+    "orchestrator.run.checkpoints.changed_settings": "orchestrator.artifacts.saved.changed_settings",
+    "orchestrator.run.checkpoints.format_1": "orchestrator.artifacts.saved.format_1",
+    "orchestrator.run.checkpoints.pretrained_folders": "orchestrator.artifacts.saved.pretrained_folders",
+    "orchestrator.run.checkpoints.saved_tokenizer": "orchestrator.artifacts.saved.saved_tokenizer",
     "tests.worlds.elastic_seeds": "tests.worlds.elastic.seeds",
     "tests.worlds.membership_seeds": "tests.worlds.membership.seeds",
     "tests.worlds.step_seeds": "tests.worlds.steps.seeds",
-    "orchestrator.telemetry.format.files": "orchestrator.output.files",
-    "orchestrator.telemetry.format.ranges": "orchestrator.output.ranges",
+    "orchestrator.telemetry.format.files": "orchestrator.environment.output.files",
+    "orchestrator.telemetry.format.ranges": "orchestrator.environment.output.ranges",
 }
 """Old module -> the module that has its names. Those of `orchestrator` also run with `python -m`."""
 MERGED = {
@@ -75,10 +75,10 @@ MERGED = {
     "checkpoint.reader": "read_ahead",
     "orchestrator.cli.joining.owner": "delegate renew revoke",
     "orchestrator.cli.stop": "leave",
-    "orchestrator.doctor.machine": "network software",
-    "orchestrator.doctor.path": "speed",
-    "orchestrator.doctor.reachability": "participants",
-    "orchestrator.output.stream": "characters",
+    "orchestrator.run.doctor.machine": "network software",
+    "orchestrator.run.doctor.path": "speed",
+    "orchestrator.run.doctor.reachability": "participants",
+    "orchestrator.environment.output.stream": "characters",
     "orchestrator.planning.layouts.forecasts": "estimates",
     "orchestrator.planning.machines.participants_file": "gpus",
     "orchestrator.planning.plan_text": "timeline",
@@ -160,8 +160,8 @@ HOSTING = {
     **{f"versions.{name}": name for name in ("contributions", "fallback", "feedback", "file_check", "next_version")},
     **{f"versions.{name}": name for name in ("shared_text", "starts", "version_data", "version_sources")},
 }
-"""Module of `orchestrator.hosting` -> its name in version 0.6.0, which had no subfolders."""
-MODULES |= {f"orchestrator.hosting.{old}": f"orchestrator.hosting.{new}" for new, old in HOSTING.items()}
+"""Module of `orchestrator.club` -> its name in version 0.6.0, which had no subfolders."""
+MODULES |= {f"orchestrator.club.{old}": f"orchestrator.club.{new}" for new, old in HOSTING.items()}
 RUN = {
     "control": "owner_orders run_connection setting_orders",
     "ending": "errors interrupts stopping",
@@ -173,10 +173,10 @@ RUN = {
 MODULES |= {f"orchestrator.run.{name}": f"orchestrator.run.{new}.{name}" for new in RUN for name in RUN[new].split()}
 MODULES |= {
     "orchestrator.run.commit_order": "orchestrator.run.monitoring.monitor",
-    "orchestrator.run.local_steps_reference": "orchestrator.reference.local_steps",
-    "orchestrator.run.reference": "orchestrator.reference.training",
-    "orchestrator.run.reference_driver": "orchestrator.reference.command",
-    "orchestrator.run.round_routes": "orchestrator.reference.routes",
+    "orchestrator.run.local_steps_reference": "orchestrator.run.reference.local_steps",
+    "orchestrator.run.reference": "orchestrator.run.reference.training",
+    "orchestrator.run.reference_driver": "orchestrator.run.reference.command",
+    "orchestrator.run.round_routes": "orchestrator.run.reference.routes",
 }
 NAMES = {
     "actors.run_events.storage.AcceptorStateStale": "actors.run_events.storage.AcceptorStateNotSaved",
@@ -206,14 +206,14 @@ NAMES = {
     "orchestrator.data.corpus.rows.read_csv": "orchestrator.data.corpus.tables.read_csv",
     "orchestrator.data.corpus.rows.read_json": "orchestrator.data.corpus.json_rows.read_json",
     "orchestrator.data.corpus.rows.read_parquet": "orchestrator.data.corpus.parquet.read_parquet",
-    "orchestrator.hosting.duties.log": "orchestrator.hosting.life.driver.log",
-    "orchestrator.hosting.goals.Wish": "orchestrator.hosting.life.goals.HostRequest",
-    "orchestrator.hosting.host.SucceededError": "orchestrator.hosting.host_site.SucceededError",
-    "orchestrator.hosting.host.loaded_for_host": "orchestrator.hosting.host_config.loaded_for_host",
-    "orchestrator.hosting.membership.Membership": "orchestrator.hosting.folder.club_folder.ClubFolder",
-    "orchestrator.hosting.standing.Standing": "orchestrator.hosting.folder.stored_state.StoredState",
-    "orchestrator.member_page.answering.SHOW_S": "orchestrator.member_page.streaming.SHOW_S",
-    "orchestrator.member_page.answering.answer_states": "orchestrator.member_page.streaming.answer_states",
+    "orchestrator.club.duties.log": "orchestrator.club.life.driver.log",
+    "orchestrator.club.goals.Wish": "orchestrator.club.life.goals.HostRequest",
+    "orchestrator.club.host.SucceededError": "orchestrator.club.host_site.SucceededError",
+    "orchestrator.club.host.loaded_for_host": "orchestrator.club.host_config.loaded_for_host",
+    "orchestrator.club.membership.Membership": "orchestrator.club.folder.club_folder.ClubFolder",
+    "orchestrator.club.standing.Standing": "orchestrator.club.folder.stored_state.StoredState",
+    "orchestrator.club.member_page.answering.SHOW_S": "orchestrator.club.member_page.streaming.SHOW_S",
+    "orchestrator.club.member_page.answering.answer_states": "orchestrator.club.member_page.streaming.answer_states",
     "orchestrator.telemetry.report.report.validates_only": "orchestrator.telemetry.report.totals.validates_only",
 }
 """Old name -> new name, where `MODULES` does not say it."""
@@ -248,7 +248,7 @@ NAMES |= {
     for name in names.split()
 }
 NAMES |= {
-    f"orchestrator.hosting.life.driver.{name}": f"orchestrator.joining.clock.{name}"
+    f"orchestrator.club.life.driver.{name}": f"orchestrator.run.joining.clock.{name}"
     for name in ("Given", "JOIN_S", "logging_failures")
 }
 NAMES |= {

@@ -24,7 +24,7 @@ from orchestrator.cli.declaring import FinishParsing as FinishParsing
 from orchestrator.cli.declaring import Handler
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.cli.path_arguments import mark_paths
-from orchestrator.installation.versions import version_line
+from orchestrator.environment.installation.versions import version_line
 
 MODULES = (
     commands_demos,

@@ -13,11 +13,11 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 
 from actors.participant.storage.state_dir import removed_machines
 from checkpoint.storage.user_folders import absolute_path
+from orchestrator.club import backup
+from orchestrator.club.folder.host_record import REVOKED, TICKETS
+from orchestrator.club.restored_access import RestoredKeys
 from orchestrator.config.job_files import check_outside_job
-from orchestrator.hosting import backup
-from orchestrator.hosting.folder.host_record import REVOKED, TICKETS
-from orchestrator.hosting.restored_access import RestoredKeys
-from orchestrator.output.plain_names import visible
+from orchestrator.environment.output.plain_names import visible
 from orchestrator.run.ending.interrupts import end_with_terminal, sigterm_raises
 from orchestrator.telemetry.format.text import size
 

@@ -13,15 +13,15 @@ from typing import Any
 from rich.console import Console
 
 from actors.serving.requests import RefusedError
+from orchestrator.artifacts.export.text_stream import text_pieces, without_control_codes
 from orchestrator.cli.chat_input import questions
 from orchestrator.cli.sampling_flags import given_sampling
+from orchestrator.club.folder.club_folder import club_named
 from orchestrator.config.run_config import ConfigError
-from orchestrator.export.text_stream import text_pieces, without_control_codes
-from orchestrator.gateway.answers import pieces_of, requests_of
-from orchestrator.gateway.bodies import ChatBody, Turn
-from orchestrator.gateway.choices import Choice
-from orchestrator.gateway.long_chats import left_out_note, newest_turns, prompt_room, shortened
-from orchestrator.hosting.folder.club_folder import club_named
+from orchestrator.inference.gateway.answers import pieces_of, requests_of
+from orchestrator.inference.gateway.bodies import ChatBody, Turn
+from orchestrator.inference.gateway.choices import Choice
+from orchestrator.inference.gateway.long_chats import left_out_note, newest_turns, prompt_room, shortened
 from orchestrator.run.control.run_connection import connect
 
 HELP = (
@@ -93,8 +93,8 @@ def _reply(answer: Answer, turns: Turns, console: Console) -> tuple[str, bool]:
 
 
 def _local(options: argparse.Namespace) -> Answer:
+    from orchestrator.artifacts.export.generation import DEFAULT_TOKENS
     from orchestrator.cli.generate import chosen_model, ending_note
-    from orchestrator.export.generation import DEFAULT_TOKENS
     from sharding.model.sampling import Sampling
 
     model = chosen_model(options)
@@ -137,8 +137,8 @@ def _choice(options: argparse.Namespace) -> Choice:
 
 
 def _by_stages(actors: Sequence[Any], choice: Choice, options: argparse.Namespace) -> Answer:
-    from orchestrator.run.answering.asking import ready_vocabulary  # Ray is imported after its token is set
-    from orchestrator.serving.client import MeshModel
+    from orchestrator.inference.answering.asking import ready_vocabulary  # Ray is imported after its token is set
+    from orchestrator.inference.serving.client import MeshModel
 
     async def ask(turns: Turns, write: Write) -> str:
         model = MeshModel(lambda: actors)

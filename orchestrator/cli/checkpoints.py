@@ -20,9 +20,9 @@ from checkpoint.load import load_keys
 from checkpoint.sealing.mailbox import changed_files, run_folder
 from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.trustee.members import store_named
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.config.job_files import UPLOAD_HINT, uploaded_path
-from orchestrator.trustee.members import store_named
-from orchestrator.trustee.stored_runs import StoredRuns
 
 COLOURS = {
     CheckpointState.GOOD: "green",

@@ -9,21 +9,21 @@ from collections.abc import Callable
 from rich.console import Console
 
 from checkpoint.sealing.charter import Charter
+from orchestrator.artifacts.trustee.command import approve_command, plain_printer, trustee_command
+from orchestrator.club.folder.club_folder import ClubFolder, club_named
+from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed
+from orchestrator.club.formats.approval import approval_code
+from orchestrator.club.founding.joining import check_lab_corpus
+from orchestrator.club.log.changes import AllowScores, Intention
+from orchestrator.club.log.run_rules import why_not_allowed
+from orchestrator.club.people.consents import open_questions
+from orchestrator.club.people.governance import Governance, Question, ask, request_lines, run_change_lines
+from orchestrator.club.people.setting_requests import SettingRequests
+from orchestrator.club.short_visits import MAX_CALLED as MAX_CALLED
+from orchestrator.club.short_visits import exchange_mail as exchange_mail
+from orchestrator.club.short_visits import send_mail as send_mail
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.club_folder import ClubFolder, club_named
-from orchestrator.hosting.folder.stored_state import approved_terms, is_unconfirmed
-from orchestrator.hosting.formats.approval import approval_code
-from orchestrator.hosting.founding.joining import check_lab_corpus
-from orchestrator.hosting.log.changes import AllowScores, Intention
-from orchestrator.hosting.log.run_rules import why_not_allowed
-from orchestrator.hosting.people.consents import open_questions
-from orchestrator.hosting.people.governance import Governance, Question, ask, request_lines, run_change_lines
-from orchestrator.hosting.people.setting_requests import SettingRequests
-from orchestrator.hosting.short_visits import MAX_CALLED as MAX_CALLED
-from orchestrator.hosting.short_visits import exchange_mail as exchange_mail
-from orchestrator.hosting.short_visits import send_mail as send_mail
 from orchestrator.run.features.club_scores import standing_grant
-from orchestrator.trustee.command import approve_command, plain_printer, trustee_command
 
 
 def club_rules_command(options: argparse.Namespace, console: Console) -> int:

@@ -39,8 +39,8 @@ def _quickstart(options: argparse.Namespace, console: Console) -> int:
     import dataclasses
 
     from orchestrator.cli.config_commands import check_trace_speed, with_trace
-    from orchestrator.demos.quickstart import run_quickstart
-    from orchestrator.demos.quickstart_config import load_quickstart
+    from orchestrator.cli.demos.quickstart import run_quickstart
+    from orchestrator.cli.demos.quickstart_config import load_quickstart
     from orchestrator.run.participants.report import Watch
     from tessera import runs
     from tessera.dry_run import check_run, print_settings
@@ -84,8 +84,8 @@ def _add_open_demo(commands: Subcommands) -> None:
 
 
 def _open_demo(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.demos.open_config import load_open_demo
-    from orchestrator.demos.open_demo import run_open_demo
+    from orchestrator.cli.demos.open_config import load_open_demo
+    from orchestrator.cli.demos.open_demo import run_open_demo
     from tessera.dry_run import check_run, print_settings
 
     config = load_open_demo(options.set)

@@ -261,13 +261,13 @@ def _add_pause_and_resume(commands: Subcommands) -> None:
 
 
 def _pause(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.joining.background import pause
+    from orchestrator.run.joining.background import pause
 
     return pause(options.run, console, resume=False)
 
 
 def _resume(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.joining.background import pause
+    from orchestrator.run.joining.background import pause
 
     return pause(options.run, console, resume=True)
 

@@ -111,7 +111,7 @@ def _take_folder(options: argparse.Namespace, rest: list[str]) -> list[str]:
 def _export(options: argparse.Namespace, console: Console) -> int:
     _choose_version(options)
     if options.withdraw:
-        from orchestrator.export.asking import withdraw_requests
+        from orchestrator.artifacts.export.asking import withdraw_requests
 
         console.print(withdraw_requests(options.checkpoints), markup=False, highlight=False, soft_wrap=True)
         return 0
@@ -208,7 +208,7 @@ def _add_eval(commands: Subcommands) -> None:
 
 def _eval(options: argparse.Namespace, console: Console) -> int:
     _choose_version(options)
-    from orchestrator.evaluation.command import eval_command
+    from orchestrator.inference.evaluation.command import eval_command
 
     return eval_command(options, console)
 
@@ -236,7 +236,7 @@ def _add_write(commands: Subcommands) -> None:
 
 
 def _write(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.writing.command import write_command
+    from orchestrator.club.writing.command import write_command
 
     return write_command(options, console)
 

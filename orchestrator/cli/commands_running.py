@@ -96,7 +96,7 @@ def _stop(options: argparse.Namespace, console: Console) -> int:
 
 def _leave(options: argparse.Namespace, console: Console) -> int:
     if options.for_good:
-        from orchestrator.hosting.people.leaving import leave_for_good
+        from orchestrator.club.people.leaving import leave_for_good
 
         leave_for_good(options.run, partial(console.print, markup=False, highlight=False, soft_wrap=True))
         return 0

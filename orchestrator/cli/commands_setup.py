@@ -30,7 +30,7 @@ def _add_init(commands: Subcommands) -> None:
 
 def _init(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.config.job_files import check_outside_job
-    from orchestrator.installation.run_configs import BATCH_SCRIPT, next_commands, write_run_configs
+    from orchestrator.environment.installation.run_configs import BATCH_SCRIPT, next_commands, write_run_configs
 
     folder = Path(options.folder)
     check_outside_job("FOLDER", folder)

@@ -95,19 +95,19 @@ def _add_club_rules(actions: Subcommands, approve: argparse.ArgumentParser) -> N
 
 
 def _key(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.trustee.command import key_command
+    from orchestrator.artifacts.trustee.command import key_command
 
     return key_command(options, console)
 
 
 def _run(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.trustee.command import run_command
+    from orchestrator.artifacts.trustee.command import run_command
 
     return run_command(options, console)
 
 
 def _ask(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.trustee.command import ask_command
+    from orchestrator.artifacts.trustee.command import ask_command
 
     return ask_command(options, console)
 
@@ -171,6 +171,6 @@ def _grant(options: argparse.Namespace, console: Console) -> int:
         from orchestrator.cli.club_rules import grant_for_training
 
         return grant_for_training(options, console)
-    from orchestrator.evaluation.grants import grant_command
+    from orchestrator.inference.evaluation.grants import grant_command
 
     return grant_command(options, console)

@@ -15,6 +15,7 @@ from rich.console import Console
 from checkpoint.compat.moved import moved_name
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
+from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.cli.declaring import Handler
 from orchestrator.cli.joining.examine import examine_ticket
 from orchestrator.config.job_files import check_outside_job
@@ -22,15 +23,14 @@ from orchestrator.config.loading import given_keys, load
 from orchestrator.config.paths import REPORT
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
-from orchestrator.saved.continued_config import load_for
 from tessera import runs
 from tessera.dry_run import check_preparation, check_run, print_settings
 from tessera.own_parts import for_planning, prepared, with_parts
 from tessera.source_process import source_writer
 
 if TYPE_CHECKING:
-    from orchestrator.trial.candidates import Candidate
-    from orchestrator.trial.command import TrialOptions
+    from orchestrator.planning.trial.candidates import Candidate
+    from orchestrator.planning.trial.command import TrialOptions
 
 
 Work = Callable[[RunConfig, argparse.Namespace, Console], int]
@@ -75,7 +75,7 @@ def _check_slurm(config: RunConfig, options: argparse.Namespace) -> None:
 
 
 def _check_trial(config: RunConfig, options: argparse.Namespace) -> None:
-    from orchestrator.trial.arms import check_can_try
+    from orchestrator.planning.trial.arms import check_can_try
 
     _, _, others = _trial_arguments(config, options)
     for candidate in (check_preparation(config), *(other.config for other in others)):
@@ -137,7 +137,7 @@ def samples_command(config: RunConfig, options: argparse.Namespace, console: Con
 @_with_config(_check_trial)
 def trial_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Compare the config's settings, and those of each `--candidate`, with exact training."""
-    from orchestrator.trial.command import run_trial
+    from orchestrator.planning.trial.command import run_trial
 
     chosen, folder, others = _trial_arguments(config, options)
     run_trial(prepared(config, places=()), chosen, folder, console, others)
@@ -146,8 +146,8 @@ def trial_command(config: RunConfig, options: argparse.Namespace, console: Conso
 
 def _trial_arguments(config: RunConfig, options: argparse.Namespace) -> tuple[TrialOptions, Path, list[Candidate]]:
     """Return a trial's options, its folder and its further candidates. Raises ValueError."""
-    from orchestrator.trial.candidates import Candidate, candidate_settings
-    from orchestrator.trial.command import TrialOptions
+    from orchestrator.planning.trial.candidates import Candidate, candidate_settings
+    from orchestrator.planning.trial.command import TrialOptions
 
     chosen = TrialOptions(options.minutes, options.width, options.stages, options.replicas, options.frozen)
     out = options.out or f"{config.telemetry.output}/{config.run_id or 'run'}-trial"
@@ -166,7 +166,7 @@ def _trial_arguments(config: RunConfig, options: argparse.Namespace) -> tuple[Tr
 def plan_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Show the predicted speed and the best layout."""
     from orchestrator.planning.command import show_plan
-    from orchestrator.trial.prices import with_trial
+    from orchestrator.planning.trial.prices import with_trial
 
     return show_plan(
         with_trial(for_planning(config), getattr(options, "trial", "")),
@@ -201,11 +201,11 @@ def doctor_command(options: argparse.Namespace, console: Console) -> int:
 @_with_config(_check_reading)
 def _examine_machine(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     if options.device:
-        from orchestrator.doctor.device_proof import show_proof
+        from orchestrator.run.doctor.device_proof import show_proof
 
         return show_proof(config.local, as_json=options.json, console=console)
-    from orchestrator.doctor.command import show_findings
-    from orchestrator.hosting.reachability import check_clubs
+    from orchestrator.club.reachability import check_clubs
+    from orchestrator.run.doctor.command import show_findings
 
     of_clubs = () if options.reach or config.mesh.invitation_dir else check_clubs(config)
     config = prepared(config, places=())
@@ -220,9 +220,9 @@ def check_trace_speed(speed: float) -> None:
 
 def with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
     """Return the config with the joins and removals of a trace. Raises ValueError if the file is not a trace."""
+    from orchestrator.config.scenarios.trace import churn_from_trace, read_trace
     from orchestrator.run.participants.specs import initial_participants
     from orchestrator.run.preparation.resolve import resolve_config
-    from orchestrator.scenarios.trace import churn_from_trace, read_trace
 
     check_trace_speed(speed)
     events = read_trace(absolute_path(path, "--trace"))
@@ -235,10 +235,10 @@ def with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
 
 def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Console, sites: Sequence[str] = ()) -> int:
     from actors.run_events.liars import too_few_voters
+    from orchestrator.artifacts.trustee.sealed_run import invitation_readers, sealed_for_sites
     from orchestrator.run.participants.invitations import write_invitation
     from orchestrator.run.participants.site_shares import invitation_notes
     from orchestrator.run.preparation.resolve import resolve_config
-    from orchestrator.trustee.sealed_run import invitation_readers, sealed_for_sites
 
     config = sealed_for_sites(resolve_config(config, console), folder)
     members = write_invitation(config, folder, addresses, sites)

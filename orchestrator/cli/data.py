@@ -7,13 +7,13 @@ from dataclasses import replace
 
 from rich.console import Console
 
+from orchestrator.artifacts.export.sample_display import CLOSES as CLOSES
+from orchestrator.artifacts.export.sample_display import OPENS as OPENS
+from orchestrator.artifacts.export.sample_display import show_samples
+from orchestrator.artifacts.export.text_stream import without_control_codes
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.export.sample_display import CLOSES as CLOSES
-from orchestrator.export.sample_display import OPENS as OPENS
-from orchestrator.export.sample_display import show_samples
-from orchestrator.export.text_stream import without_control_codes
 from orchestrator.run.preparation.data_preview import preview_lines
 from orchestrator.run.preparation.resolve import resolve_data
 

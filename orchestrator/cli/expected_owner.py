@@ -7,8 +7,8 @@ from pathlib import Path
 from actors.participant.storage.state_dir import joined_folders, state_folder
 from actors.transport.security.identity import authority_id
 from orchestrator.config.run_config import ConfigError
-from orchestrator.public_page.check import IsOwner
-from orchestrator.run.public.line import PublicLine, is_public_line
+from orchestrator.open_run.admission.line import PublicLine, is_public_line
+from orchestrator.open_run.public_page.check import IsOwner
 
 
 def expected_owner(line: str, certificate: str) -> IsOwner:

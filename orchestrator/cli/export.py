@@ -11,16 +11,16 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 
+from orchestrator.artifacts.export.asking import Consent, RequestWritten
+from orchestrator.artifacts.export.export import export_model
+from orchestrator.artifacts.export.model_card import ONLY_CONVERTS, loader_of
+from orchestrator.artifacts.export.new_folder import check_folder, local_folder
+from orchestrator.artifacts.export.saved_model import SavedModel, with_saved_model
+from orchestrator.artifacts.export.text_stream import without_control_codes
+from orchestrator.artifacts.trustee.members import store_named
+from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.config.job_files import check_outside_job
-from orchestrator.export.asking import Consent, RequestWritten
-from orchestrator.export.export import export_model
-from orchestrator.export.model_card import ONLY_CONVERTS, loader_of
-from orchestrator.export.new_folder import check_folder, local_folder
-from orchestrator.export.saved_model import SavedModel, with_saved_model
-from orchestrator.export.text_stream import without_control_codes
-from orchestrator.hosting.folder.club_folder import ClubFolder
 from orchestrator.telemetry.format.text import count, size
-from orchestrator.trustee.members import store_named
 from sharding.plan.frozen_sizes import ROUNDED
 
 

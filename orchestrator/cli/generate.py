@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 from rich.console import Console
 
+from orchestrator.artifacts.export.generation import TextModel, load_model, load_pretrained
+from orchestrator.artifacts.export.saved_model import SavedModel, with_saved_model
+from orchestrator.artifacts.export.text_stream import text_pieces, without_control_codes
 from orchestrator.cli.sampling_flags import given_sampling
-from orchestrator.export.generation import TextModel, load_model, load_pretrained
-from orchestrator.export.saved_model import SavedModel, with_saved_model
-from orchestrator.export.text_stream import text_pieces, without_control_codes
-from orchestrator.output.standard_streams import has_reader, standard_input
-from orchestrator.serving.served_config import is_model
+from orchestrator.environment.output.standard_streams import has_reader, standard_input
+from orchestrator.inference.serving.served_config import is_model
 from sharding.model.sampling import Sampling
 from sharding.pretrained.adapters import is_adapter_source
 from sharding.pretrained.hub import hub_name_in

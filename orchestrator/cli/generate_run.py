@@ -13,14 +13,14 @@ from typing import Any
 from rich.console import Console
 
 from actors.serving.requests import Finish, RefusedError, ServedModel
+from orchestrator.artifacts.export.text_stream import without_control_codes
 from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.config.run_config import ConfigError
-from orchestrator.export.text_stream import without_control_codes
-from orchestrator.gateway.answers import pieces_of, requests_of
-from orchestrator.gateway.bodies import Body, ChatBody, CompletionBody, Turn
-from orchestrator.gateway.vocabulary import Vocabulary
-from orchestrator.output.plain_names import visible
-from orchestrator.output.standard_streams import has_reader, standard_input
+from orchestrator.environment.output.plain_names import visible
+from orchestrator.environment.output.standard_streams import has_reader, standard_input
+from orchestrator.inference.gateway.answers import pieces_of, requests_of
+from orchestrator.inference.gateway.bodies import Body, ChatBody, CompletionBody, Turn
+from orchestrator.inference.gateway.vocabulary import Vocabulary
 from orchestrator.run.control.run_connection import connect
 
 DEFAULT_TOKENS = 256
@@ -50,8 +50,8 @@ def generate_with_run(options: argparse.Namespace, console: Console) -> int:
 
 
 async def _ask(actors: Sequence[Any], prompt: str, options: argparse.Namespace, console: Console) -> None:
-    from orchestrator.run.answering.asking import ready_vocabulary  # Ray is imported after its token is set
-    from orchestrator.serving.client import MeshModel
+    from orchestrator.inference.answering.asking import ready_vocabulary  # Ray is imported after its token is set
+    from orchestrator.inference.serving.client import MeshModel
 
     model = MeshModel(lambda: actors)
     try:

@@ -15,8 +15,8 @@ from rich.text import Text
 
 from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.run_config import ConfigError
-from orchestrator.gateway.keys import KeyFile
-from orchestrator.output.plain_names import visible
+from orchestrator.environment.output.plain_names import visible
+from orchestrator.inference.gateway.keys import KeyFile
 from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.run.local.active_runs import ActiveRun, runs_folder
 
@@ -70,8 +70,8 @@ def _list(file: KeyFile, console: Console, *, as_json: bool) -> None:
 def _tell(options: argparse.Namespace, file: KeyFile) -> None:
     """Do what the run's driver would."""
     with connect(options.run, options.address, as_owner=True) as run:
-        from orchestrator.run.answering.participant_calls import answer_of
-        from orchestrator.run.answering.run_keys import signed_keys
+        from orchestrator.inference.answering.participant_calls import answer_of
+        from orchestrator.inference.answering.run_keys import signed_keys
 
         owner = load_owner(run.run_id, options.owner, "give API keys", run.status())
         keys = signed_keys(file.valid(), owner, run.run_id)

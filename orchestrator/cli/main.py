@@ -14,7 +14,7 @@ from actors.interface.errors import problem
 from orchestrator.cli.arguments import argument_parser, handler_of, parse_arguments
 from orchestrator.cli.completion import complete
 from orchestrator.cli.path_arguments import named_paths, replace_file_urls
-from orchestrator.output.standard_streams import standard_console
+from orchestrator.environment.output.standard_streams import standard_console
 from orchestrator.run.participants.pasted_ticket import packed_tickets, with_clean_ticket
 from orchestrator.run.participants.secret_arguments import with_piped_tickets
 

@@ -16,7 +16,7 @@ from actors.interface.status import MeshStatus
 from actors.run_events.base import RunEvent
 from actors.run_events.removals import RISK
 from orchestrator.config.run_config import ConfigError
-from orchestrator.output.standard_streams import can_ask
+from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.run.participants.voter_removal import ENDED, UnattendedRemoval, send_removal
 

@@ -8,8 +8,8 @@ import dataclasses
 from rich.console import Console
 
 from orchestrator.config.sources import from_arguments
+from orchestrator.inference.serving.served_config import served_config
 from orchestrator.run.preparation.unused_settings import unused_in_serving
-from orchestrator.serving.served_config import served_config
 from tessera import runs
 from tessera.dry_run import check_run, print_settings
 from tessera.own_parts import prepared

@@ -14,22 +14,22 @@ from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import joined_folders
 from actors.steps.consensus.change_order import ChangeOrder
 from orchestrator.cli.club_rules import exchange_mail, send_mail
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.people.setting_requests import SettingRequests
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import has_reference
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sources import from_arguments
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.people.setting_requests import SettingRequests
-from orchestrator.output.plain_names import visible
-from orchestrator.output.standard_streams import can_ask
+from orchestrator.environment.output.plain_names import visible
+from orchestrator.environment.output.standard_streams import can_ask
+from orchestrator.open_run.admission.preflight import source_warning
 from orchestrator.run.control.change_effects import effect_of
 from orchestrator.run.control.kept_changes import ChangeJournal, Notes, owners_changes, signed_order
 from orchestrator.run.control.owner_orders import give_order
 from orchestrator.run.control.run_connection import RunConnection, connect, load_owner
 from orchestrator.run.control.setting_orders import given_values, ordered_settings
 from orchestrator.run.local.active_runs import find_run
-from orchestrator.run.public.preflight import source_warning
 from sharding.plan.steering import GO_BACK, MIX, Change, described
 
 MAX_ATTEMPTS = 3

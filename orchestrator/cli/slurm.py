@@ -12,15 +12,15 @@ from collections.abc import Callable, Sequence
 from rich.console import Console
 
 from actors.run_events.checkpoints import CheckpointCompleted
+from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.lab_seats import declared_boxes
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
-from orchestrator.hosting.folder.host_record import Training
-from orchestrator.hosting.folder.lab_seats import declared_boxes
-from orchestrator.joining.slurm_seats import take_seats
-from orchestrator.joining.ticket_file import TICKET_FILE, read_tickets
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED, ignored_interrupts, sigterm_raises
 from orchestrator.run.ending.own_process import SCHEDULER_SIGNALS
 from orchestrator.run.ending.signal_watch import sigterm_watched
+from orchestrator.run.joining.slurm_seats import take_seats
+from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
 from orchestrator.run.local.ray_job import STOPPED
 from orchestrator.run.participants.tickets import is_ticket
 from orchestrator.run.slurm.array_tasks import claim_run, claim_tickets

@@ -17,10 +17,10 @@ from rich.text import Text
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import joined_folders
+from orchestrator.club.switching.status import status_lines
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.hosting.switching.status import status_lines
-from orchestrator.output.standard_streams import has_reader
+from orchestrator.environment.output.standard_streams import has_reader
 from orchestrator.run.control.run_connection import RunConnection, connect
 from orchestrator.run.local.active_runs import find_report, find_run
 from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting_joins
@@ -52,7 +52,7 @@ def show_status(
     Raises ConfigError if the run cannot be reached.
     """
     if _may_be_page(run_id):
-        from orchestrator.public_page.health import is_page, page_status
+        from orchestrator.open_run.public_page.health import is_page, page_status
 
         if is_page(run_id):
             code = page_status(run_id, console, as_json)

@@ -18,14 +18,14 @@ from actors.limits.allowance import LEAVE
 from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.contributors import public_name
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.host_record import Training, hosted_here
+from orchestrator.club.folder.start import FOLLOWING, RESTART_S
+from orchestrator.club.network.asking import NETWORK, Network
+from orchestrator.club.short_visits import exchange_mail, send_mail
+from orchestrator.club.switching.stopping import post_stop, stops_by_mail
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.host_record import Training, hosted_here
-from orchestrator.hosting.folder.start import FOLLOWING, RESTART_S
-from orchestrator.hosting.network.asking import NETWORK, Network
-from orchestrator.hosting.short_visits import exchange_mail, send_mail
-from orchestrator.hosting.switching.stopping import post_stop, stops_by_mail
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop

@@ -11,18 +11,18 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.host_record import FILE as HOST_RECORD
-from orchestrator.hosting.folder.progress_note import ProgressNote
-from orchestrator.hosting.folder.start import printable
-from orchestrator.hosting.folder.stored_state import last_decision, standing_of
-from orchestrator.hosting.founding.declarations import lab_of
-from orchestrator.hosting.founding.joining import job_lines
-from orchestrator.hosting.people.consents import open_questions
-from orchestrator.hosting.switching.cuts import approved_plan
-from orchestrator.hosting.switching.last_labs import missed_end
-from orchestrator.hosting.switching.stopping import StopWatch, stops_by_mail
-from orchestrator.output.files import plain
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.host_record import FILE as HOST_RECORD
+from orchestrator.club.folder.progress_note import ProgressNote
+from orchestrator.club.folder.start import printable
+from orchestrator.club.folder.stored_state import last_decision, standing_of
+from orchestrator.club.founding.declarations import lab_of
+from orchestrator.club.founding.joining import job_lines
+from orchestrator.club.people.consents import open_questions
+from orchestrator.club.switching.cuts import approved_plan
+from orchestrator.club.switching.last_labs import missed_end
+from orchestrator.club.switching.stopping import StopWatch, stops_by_mail
+from orchestrator.environment.output.files import plain
 from orchestrator.run.local.join_lock import present_joins
 from orchestrator.telemetry.format.text import loss
 from orchestrator.telemetry.report_folders import folder_of_run

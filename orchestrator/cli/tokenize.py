@@ -14,13 +14,13 @@ from rich.console import Console
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from checkpoint.storage.written_paths import meant_path
+from orchestrator.artifacts.export.text_stream import without_control_codes
 from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.shard_writer import COPYING, Progress, Written, write_shards
 from orchestrator.data.stored.workers import ThisProcess, Workers
-from orchestrator.export.text_stream import without_control_codes
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.preparation.data_summary import reading_lines
 from orchestrator.telemetry.format.text import count, size

@@ -13,13 +13,13 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from orchestrator.artifacts.shares.division import VersionData, whose_data
+from orchestrator.club.folder.club_folder import ClubFolder, checkpoint_place, club_named, versions_json
+from orchestrator.club.folder.start import printable, score_lines
+from orchestrator.club.formats.versions import Version, version_of
+from orchestrator.club.job_end import check_newest_is_final
+from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.club_folder import ClubFolder, checkpoint_place, club_named, versions_json
-from orchestrator.hosting.folder.start import printable, score_lines
-from orchestrator.hosting.formats.versions import Version, version_of
-from orchestrator.hosting.job_end import check_newest_is_final
-from orchestrator.hosting.system import System
-from orchestrator.shares.division import VersionData, whose_data
 from orchestrator.telemetry.report_folders import folder_of_run
 
 SCORED_VERSIONS = 5

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 
 MOVED = {
     "orchestrator.bench": "benchmarks",

@@ -28,9 +28,9 @@ from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.scenarios import churn
 from orchestrator.data.addresses import is_off_this_machine
 from orchestrator.data.config import NO_CORPUS, DataConfig
-from orchestrator.scenarios import churn
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
 from sharding.config import AVERAGING_BITS, DENSE

@@ -40,11 +40,11 @@ from orchestrator.config.sources import displaced, from_arguments, merged, with_
 from orchestrator.config.started_model import ROSTER
 from orchestrator.config.validation import typed, validated
 from orchestrator.config.written_values import written_paths
-from orchestrator.ledger.genesis import settings_hash
+from orchestrator.environment.output.shareable import shareable
 from orchestrator.migrations.former_invitations import former_defaults, is_former_roster
 from orchestrator.migrations.stored_settings import completed
-from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.config import wandb_defaults
+from orchestrator.telemetry.ledger.genesis import settings_hash
 from sharding.config import ModelConfig
 from sharding.plan.presets import PRESETS
 

@@ -14,7 +14,7 @@ from orchestrator.config.resolution import values_by_key
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.written_values import written_paths
 from orchestrator.data.config import NAMED_SOURCES, is_hub_name
-from orchestrator.output.shareable import shareable
+from orchestrator.environment.output.shareable import shareable
 from orchestrator.telemetry.config import is_task_name
 from sharding.local_config import LocalConfig
 from sharding.pretrained.hub import is_folder

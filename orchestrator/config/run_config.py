@@ -18,8 +18,8 @@ from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.public import PublicConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.telemetry.ledger.shares_config import SharesConfig
 from sharding.codecs.preparation import codec_steps
 from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig

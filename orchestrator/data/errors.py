@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orchestrator.output.shareable import without_credentials
+from orchestrator.environment.output.shareable import without_credentials
 
 
 class DataError(ValueError):

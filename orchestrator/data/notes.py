@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from orchestrator.output.shareable import without_credentials
+from orchestrator.environment.output.shareable import without_credentials
 
 MAX_EXAMPLES = 3
 MAX_KINDS = 40

@@ -17,7 +17,7 @@ from orchestrator.config.default_codec import with_default_codec
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.stored.shards import find_shards
-from orchestrator.output.files import dump, plain
+from orchestrator.environment.output.files import dump, plain
 from orchestrator.planning.consortium import is_consortium, labs_outlook
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.founders import founders_of

@@ -21,7 +21,7 @@ from annotated_types import Interval, MaxLen
 from actors.shards.memory_fit import FreeMemory
 from checkpoint.storage.free_space import free_bytes
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.planning.fitting import OTHER_WORTH, fitted, is_tight, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, PlacementSearch, StageCost, stages_of

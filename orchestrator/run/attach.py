@@ -15,8 +15,6 @@ from pathlib import Path
 import ray
 
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.run.cluster.connection import ClusterUnreachableError
 from orchestrator.run.control.run_connection import RunConnection
 from orchestrator.run.local.active_runs import ActiveRun
@@ -26,6 +24,8 @@ from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.launcher import LaunchedParticipant
 from orchestrator.run.participants.report import ReportOpener
+from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
+from orchestrator.telemetry.ledger.ledger_file import Ledger
 
 ANSWER_S = 60.0
 """The time that the participants have to answer. Ray needs a part of it to restart one that was killed."""

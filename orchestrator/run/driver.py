@@ -36,10 +36,10 @@ from checkpoint.catalog import is_far_above
 from checkpoint.compat.moved import moved_name
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
+from orchestrator.artifacts.trustee.sealed_run import readers
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
-from orchestrator.ledger.genesis import Genesis
-from orchestrator.output.standard_streams import others_write_to, write_in_background
+from orchestrator.environment.output.standard_streams import others_write_to, write_in_background
 from orchestrator.run.attach import LivingSite, find_living_site
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
 from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
@@ -115,8 +115,8 @@ from orchestrator.run.site_ending import EXIT_CODES as EXIT_CODES
 from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.slurm.cluster import SlurmCluster
 from orchestrator.run.trying_out import show_model_in_use
+from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.report.history import carry_history
-from orchestrator.trustee.sealed_run import readers
 
 MAX_LAUNCHES = 3
 """If a participant's process dies in so many launches, that is no accident, and the run fails."""

@@ -12,8 +12,9 @@ from rich.console import Console
 
 from actors.interface.site import OnSignal
 from actors.steps.member.interruption import PASSES_S
+from orchestrator.artifacts.trustee.sealed_run import without_driver
 from orchestrator.config.run_config import RunConfig
-from orchestrator.output.standard_streams import can_ask, finish_output
+from orchestrator.environment.output.standard_streams import can_ask, finish_output
 from orchestrator.run.checkpoints.final_checkpoint import has_store, show_checkpoint
 from orchestrator.run.checkpoints.stopped_job import name_checkpoint_later
 from orchestrator.run.cluster.connection import is_cluster_gone
@@ -26,7 +27,6 @@ from orchestrator.run.local.shared_home import Place
 from orchestrator.run.monitoring.monitor import RunMonitor
 from orchestrator.run.participants.report import is_contributor
 from orchestrator.run.participants.voter_removal import removal_without_driver
-from orchestrator.trustee.sealed_run import without_driver
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 STOP_REASON = "stopped by the run's owner"

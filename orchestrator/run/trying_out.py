@@ -12,12 +12,12 @@ from rich.text import Text
 
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.trustee.consent import opens_alone
 from orchestrator.config.run_config import RunConfig
-from orchestrator.output.shareable import shareable
-from orchestrator.trustee.consent import opens_alone
+from orchestrator.environment.output.shareable import shareable
 
 if TYPE_CHECKING:
-    from orchestrator.export.generation import TextModel
+    from orchestrator.artifacts.export.generation import TextModel
 
 # At most, after a prompt and in a chat.
 TEXT_TOKENS = 80
@@ -61,7 +61,7 @@ def _opens_here(url: str) -> bool:
 
 def _show_texts(url: str, prompts: Sequence[str], is_pretrained: bool, console: Console) -> None:
     with console.status("The model writes"):
-        from orchestrator.export.generation import load_model
+        from orchestrator.artifacts.export.generation import load_model
 
         before = _texts(load_model(url, trained=False), prompts) if is_pretrained else []
         model = load_model(url)

@@ -18,13 +18,13 @@ from actors.run_events.base import RunEvent
 from actors.run_events.driver import TelemetryOutputDelayed, TelemetryOutputFailed
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
-from orchestrator.ledger.genesis import Genesis
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.format.changes import resolved_changes
 from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.rising_validation import RisingValidation
 from orchestrator.telemetry.incidents.waiting import awaited_members, waiting_for
+from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.report.run_end import RunEnd

@@ -12,10 +12,10 @@ from torch import nn
 
 import tessera
 import tessera.testing
+from orchestrator.artifacts.export.export import export_model
+from orchestrator.artifacts.export.generation import load_model
+from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.config.loading import as_yaml, config_hash, from_yaml, load
-from orchestrator.export.export import export_model
-from orchestrator.export.generation import load_model
-from orchestrator.export.saved_model import open_saved_model
 from orchestrator.planning.command import make_plan, plan_json
 from orchestrator.planning.traffic_settings import loss_costs
 from orchestrator.run.preparation.method_notes import method_notes

@@ -9,11 +9,11 @@ from functools import reduce
 import pytest
 
 import tessera
+from orchestrator.club.backup import HOST_CONFIG, remember_command
+from orchestrator.club.remembered import _stored_settings
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import as_dict, as_yaml, config_hash, from_yaml, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.backup import HOST_CONFIG, remember_command
-from orchestrator.hosting.remembered import _stored_settings
 from tessera.api import _settings
 
 NAMED = [

@@ -11,7 +11,7 @@ import tessera
 from orchestrator.cli.joining import join
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
-from orchestrator.joining import system
+from orchestrator.run.joining import system
 from orchestrator.run.participants.tickets import Ticket
 from sharding import parts
 from sharding.codec_ends import CodecEnds

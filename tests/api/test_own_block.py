@@ -10,13 +10,13 @@ import pytest
 import torch
 from torch import nn
 
+from orchestrator.artifacts.export.export import export_model
+from orchestrator.artifacts.export.generation import load_model
+from orchestrator.artifacts.export.saved_model import open_saved_model
+from orchestrator.artifacts.saved.changed_settings import changed_settings
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.export.export import export_model
-from orchestrator.export.generation import load_model
-from orchestrator.export.saved_model import open_saved_model
-from orchestrator.reference.training import run_reference
-from orchestrator.saved.changed_settings import changed_settings
+from orchestrator.run.reference.training import run_reference
 from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
 from orchestrator.testing.runtime.real_engine import real_engine
 from orchestrator.testing.runtime.world import RuntimeWorld
@@ -31,7 +31,7 @@ from sharding.plan.presets import parameter_count
 from tessera.block_costs import measured
 from tessera.nn import LlamaBlock
 from tests.integration.helpers import committed
-from tests.orchestrator.export.runs import IDS, SMALL, train
+from tests.orchestrator.artifacts.export.runs import IDS, SMALL, train
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 
 LLAMA = ModelConfig(vocab_size=11, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=12)

@@ -14,7 +14,7 @@ from orchestrator.cli.joining import join
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.joining import system
+from orchestrator.run.joining import system
 from orchestrator.run.participants.tickets import Ticket
 from sharding.parts import PartError, find_part, load_part
 from tessera import consent

@@ -11,9 +11,9 @@ from benchmarks.averaging.stacked import Candidate, StackedReplicas
 from benchmarks.finetune.text import write_prose
 from benchmarks.open.long_round import LongRound
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.routes import RoundRoutes
-from orchestrator.reference.training import train_steps
+from orchestrator.run.reference.local_steps import ReplicatedModel
+from orchestrator.run.reference.routes import RoundRoutes
+from orchestrator.run.reference.training import train_steps
 from sharding.plan.lr_schedule import learning_rate
 
 pytestmark = pytest.mark.slow

@@ -18,11 +18,11 @@ from benchmarks.quality.open_run.rounds_report import rounds_figures
 from benchmarks.quality.open_run.study import finished, trainer
 from benchmarks.result_cache import PUBLISHED, ResultCache
 from orchestrator.config.custom_codec import with_custom_codec
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
+from orchestrator.planning.trial.results import Results
+from orchestrator.planning.trial.scale import size_of
+from orchestrator.planning.trial.training import ExactModel
 from orchestrator.planning.worth.prices import BEST, MEASURED, WORST
-from orchestrator.trial.results import Results
-from orchestrator.trial.scale import size_of
-from orchestrator.trial.training import ExactModel
 from sharding.model.stage import whole_model
 from sharding.plan.codec_steps import Coding
 from tessera import registry

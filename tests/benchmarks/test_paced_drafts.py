@@ -10,7 +10,7 @@ from actors.serving.requests import Request
 from benchmarks.serve.paced_drafts import PacedStages, Recorded
 from sharding.generation.drafting import load_draft_model
 from sharding.local_config import LocalConfig
-from tests.orchestrator.export.runs import greedy, loaded
+from tests.orchestrator.artifacts.export.runs import greedy, loaded
 from tests.sharding.pretrained.models import save_model
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from benchmarks.quality.arms import ALONE, ARMS, SMALL, Arm, Size
 from benchmarks.quality.results import Results
 from benchmarks.quality.study import finished, train_missing
 from benchmarks.result_cache import PUBLISHED, ResultCache
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 
 TINY = Size(width=32, sequences=2, seq_len=16, steps=5, vocab_size=300, held_out=2, validate_every=3, seeds=(1,))
 ROUNDS = Arm("rounds", ("averaging.interval=2", "averaging.growth=0"))

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.open import rough
 from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import MBIT, OpenRunWorld
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from tests.actors.steps.worlds.small_runs import home, small_run
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, clean_up, outdated
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from tests.checkpoint.support.small_checkpoint import assert_newest_is_whole, listed, save, write
 
 GOOD, BAD, OPEN = CheckpointState.GOOD, CheckpointState.DAMAGED, CheckpointState.UNFINISHED

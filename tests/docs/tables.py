@@ -12,10 +12,10 @@ from tests.docs.pages import ROOT
 
 LIMITS = {
     "run": {
-        "members up to which a door admits": "orchestrator/run/public/capacity.py:MAX_MEMBERS",
+        "members up to which a door admits": "orchestrator/open_run/admission/capacity.py:MAX_MEMBERS",
         "seats of an open stage, with flowing rounds": "actors/steps/consensus/flow_orders.py:MOST_STAGE_SEATS",
-        "machines in a door's queue": "orchestrator/run/public/door.py:MAX_WAITING",
-        "of those, from one address": "orchestrator/run/public/door.py:MAX_PER_SOURCE",
+        "machines in a door's queue": "orchestrator/open_run/admission/door.py:MAX_WAITING",
+        "of those, from one address": "orchestrator/open_run/admission/door.py:MAX_PER_SOURCE",
         "microbatches of a round, times stages": "actors/steps/schema/packed_work.py:MAX_CELLS",
         "activation of a microbatch": "actors/transport/wire/frame.py:MAX_PAYLOAD bytes",
         "trustees": "checkpoint/format/seal.py:MAX_TRUSTEES",
@@ -31,7 +31,7 @@ LIMITS = {
         "characters that a tokenizer takes as one word": "orchestrator/data/tokens/pieces.py:MAX_PIECE",
         "a PDF or Word file": "orchestrator/data/corpus/document_files.py:MAX_BYTES bytes",
         "pages of a PDF": "orchestrator/data/documents/pdf.py:MAX_PAGES",
-        "a file that a member offers its club": "orchestrator/hosting/log/rules.py:MAX_FILE_BYTES bytes",
+        "a file that a member offers its club": "orchestrator/club/log/rules.py:MAX_FILE_BYTES bytes",
         "a config or participants file": "orchestrator/config/yaml_text.py:MAX_BYTES bytes",
     },
     "away": {
@@ -41,11 +41,11 @@ LIMITS = {
         "averages": "actors/steps/state_transfer/provider.py:MAX_AVERAGES",
     },
     "api": {
-        "a request": "orchestrator/gateway/server.py:MAX_BODY bytes",
-        "its answers": "orchestrator/gateway/bodies.py:MAX_CHOICES",
-        "its stop strings": "orchestrator/gateway/bodies.py:MAX_STOPS",
-        "its messages": "orchestrator/gateway/bodies.py:MAX_MESSAGES",
-        "its tools": "orchestrator/gateway/bodies.py:MAX_TOOLS",
+        "a request": "orchestrator/inference/gateway/server.py:MAX_BODY bytes",
+        "its answers": "orchestrator/inference/gateway/bodies.py:MAX_CHOICES",
+        "its stop strings": "orchestrator/inference/gateway/bodies.py:MAX_STOPS",
+        "its messages": "orchestrator/inference/gateway/bodies.py:MAX_MESSAGES",
+        "its tools": "orchestrator/inference/gateway/bodies.py:MAX_TOOLS",
         "its schemas": "actors/serving/requests.py:MAX_GRAMMAR bytes",
         "`top_logprobs`": "actors/serving/requests.py:MAX_ALTERNATIVES",
         "tokens in `logit_bias`": "actors/serving/requests.py:MAX_BIASES",

@@ -22,17 +22,17 @@ from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, clean_up
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.export.places import find_checkpoint
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
-from orchestrator.export.places import find_checkpoint
-from orchestrator.reference import command as reference_driver
+from orchestrator.inference.serving.served_config import served_config
 from orchestrator.run import driver
-from orchestrator.serving.served_config import served_config
+from orchestrator.run.reference import command as reference_driver
 from tessera.registry import in_this_process
 from tests.checkpoint.support.small_checkpoint import save
 from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments, write_texts
-from tests.orchestrator.export.runs import base_model
+from tests.orchestrator.artifacts.export.runs import base_model
 
 NEED_THE_HUB = ("finetune.yaml", "club.yaml")
 OTHER_PROGRAMS = ("aws", "curl", "docker", "kubectl", "launchctl", "pip", "pytest", "sbatch", "srun", "systemctl")

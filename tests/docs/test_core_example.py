@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from orchestrator.reference.training import run_reference
+from orchestrator.run.reference.training import run_reference
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.stage import build_stage
 from sharding.plan.partition import partition

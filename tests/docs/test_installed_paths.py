@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.explanation import markdown_page
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from tests.docs.pages import ROOT
 from tests.shape.modules import load
 

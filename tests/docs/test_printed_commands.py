@@ -47,7 +47,7 @@ def _inserted(expression: ast.expr) -> str:
 @cache
 def messages() -> list[str]:
     modules = (module for name, module in load().items() if not name.startswith("orchestrator.cli.commands_"))
-    page = (path.read_text() for path in (ROOT / "orchestrator" / "member_page" / "static").iterdir())
+    page = (path.read_text() for path in (ROOT / "orchestrator" / "club" / "member_page" / "static").iterdir())
     return [*(text for module in modules for text in texts_of(module.tree)), *page]
 
 

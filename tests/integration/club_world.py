@@ -10,9 +10,9 @@ from checkpoint.format.seal import key_name
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.sealing.charter import machine_code
 from orchestrator.cli.club_rules import club_rules_command
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.folder.version_results import checkpoint_of
-from orchestrator.hosting.people.governance import Governance
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.folder.version_results import checkpoint_of
+from orchestrator.club.people.governance import Governance
 from tests.worlds.life.player import Player
 from tests.worlds.life.story import Chapter, Life, Plan
 from tests.worlds.life.world import LifeWorld

@@ -13,14 +13,14 @@ from actors.transport.security.identity import Owner
 from checkpoint.catalog import newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
-from orchestrator.ledger.genesis import Genesis, founding_text, settings_hash
+from orchestrator.artifacts.trustee.key_folder import KeyFolder
+from orchestrator.artifacts.trustee.rules import Policy
+from orchestrator.artifacts.trustee.service import Trustee
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
+from orchestrator.telemetry.ledger.genesis import Genesis, founding_text, settings_hash
 from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.stub_crypto import StubCrypto
 from orchestrator.testing.trace import Trace
-from orchestrator.trustee.key_folder import KeyFolder
-from orchestrator.trustee.rules import Policy
-from orchestrator.trustee.service import Trustee
-from orchestrator.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
 from sharding.config import ModelConfig
 from tests.integration.helpers import spec
 

@@ -11,7 +11,7 @@ from actors.interface.spec import ParticipantSpec
 from checkpoint.catalog import checkpoint_ids, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
-from orchestrator.export.places import find_checkpoint
+from orchestrator.artifacts.export.places import find_checkpoint
 from orchestrator.testing.runtime import numpy_shards
 from orchestrator.testing.runtime.numpy_model import CountingTokens
 from orchestrator.testing.runtime.world import RuntimeWorld

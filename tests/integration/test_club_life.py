@@ -13,8 +13,8 @@ from actors.steps.core.effects import Send
 from benchmarks import months
 from checkpoint.admissions import Admissions
 from checkpoint.sealing.charter import machine_code
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.people.governance import Governance
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.people.governance import Governance
 from tests.worlds.life.audit import check_versions, credit, play
 from tests.worlds.life.machine import CLUB
 from tests.worlds.life.mishaps import data_of

@@ -10,10 +10,10 @@ from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.joining.command import join_command
 from orchestrator.cli.joining.host import host_command
 from orchestrator.cli.main import main
+from orchestrator.club.host import HostCommand, HostOptions, training_of
+from orchestrator.club.host_config import host_config, remembered_for
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.host import HostCommand, HostOptions, training_of
-from orchestrator.hosting.host_config import host_config, remembered_for
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from tests.integration.club_world import club, has_said, off, on
 from tests.worlds.life.machine import CLUB
 from tests.worlds.life.player import Player

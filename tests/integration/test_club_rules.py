@@ -18,18 +18,18 @@ from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Charter, machine_code
 from checkpoint.storage.holding_marks import marks_of, write_marks
+from orchestrator.artifacts.trustee.stored_runs import GENESIS
+from orchestrator.club.folder.club_folder import REBUILT, club_named
+from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.version_results import checkpoint_of
+from orchestrator.club.log import ordering
+from orchestrator.club.log.changes import Admit
+from orchestrator.club.log.ordering import next_entry
+from orchestrator.club.people import routine
+from orchestrator.club.people.governance import RESTORED, Governance
+from orchestrator.club.people.leaving import leave_for_good
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.club_folder import REBUILT, club_named
-from orchestrator.hosting.folder.host_record import Training
-from orchestrator.hosting.folder.version_results import checkpoint_of
-from orchestrator.hosting.log import ordering
-from orchestrator.hosting.log.changes import Admit
-from orchestrator.hosting.log.ordering import next_entry
-from orchestrator.hosting.people import routine
-from orchestrator.hosting.people.governance import RESTORED, Governance
-from orchestrator.hosting.people.leaving import leave_for_good
-from orchestrator.ledger.genesis import Genesis, founding_text
-from orchestrator.trustee.stored_runs import GENESIS
+from orchestrator.telemetry.ledger.genesis import Genesis, founding_text
 from tests.integration.club_world import (
     admit,
     approve,
@@ -303,7 +303,7 @@ def test_a_host_with_a_backup_from_before_the_founding_founds_no_second_club_wit
 def club_whose_host_admits():
     """Earlier releases have founded such clubs. It keeps its rule under today's."""
     with contextlib.ExitStack() as stack:
-        with patch("orchestrator.hosting.host_config.FIRST_RULE", "host"):
+        with patch("orchestrator.club.host_config.FIRST_RULE", "host"):
             player = stack.enter_context(club())
         yield player
 

@@ -6,9 +6,9 @@ import pytest
 
 from checkpoint.sealing.charter import machine_code
 from orchestrator.cli.joining.owner import revoke
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.people.governance import Governance
-from orchestrator.hosting.versions.contributions import Contributions
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.people.governance import Governance
+from orchestrator.club.versions.contributions import Contributions
 from tests.integration.club_world import (
     admit,
     approve,

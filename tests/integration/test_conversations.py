@@ -15,7 +15,7 @@ from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.training import run_reference
+from orchestrator.run.reference.training import run_reference
 from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec, reference
 from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import ModelConfig, OptimizerConfig

@@ -16,9 +16,9 @@ from benchmarks.cheating.checked_run import SourceCode
 from benchmarks.open.engine_world import OpenEngineWorld, open_spec
 from benchmarks.open.garbage import rounds_until_out
 from orchestrator.config.run_config import RunConfig
-from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.routes import decided_routes
-from orchestrator.reference.training import train_steps
+from orchestrator.run.reference.local_steps import ReplicatedModel
+from orchestrator.run.reference.routes import decided_routes
+from orchestrator.run.reference.training import train_steps
 from orchestrator.testing.network import Quality
 from sharding.config import DENSE, OptimizerConfig
 from tests.sharding.support.engines import one_rank

@@ -12,8 +12,8 @@ from safetensors.torch import load_file
 from benchmarks.families import plain
 from benchmarks.families.equality import IDS, relative_error
 from benchmarks.preference.pairs import write_pairs
-from orchestrator.export.export import export_model
-from orchestrator.export.saved_model import open_saved_model
+from orchestrator.artifacts.export.export import export_model
+from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.testing.runtime.real_engine import real_engine
 from sharding.model.stage import whole_model
 from tests.integration.test_preference import DPO

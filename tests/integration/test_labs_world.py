@@ -8,9 +8,9 @@ import pytest
 
 from actors.steps.view_change import returning_stages
 from orchestrator.cli.club_rules import exchange_mail, send_mail
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.formats import approval
-from orchestrator.hosting.people.governance import Governance
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.formats import approval
+from orchestrator.club.people.governance import Governance
 from orchestrator.telemetry.incidents.waiting import awaited_members
 from orchestrator.testing.trace import Violation
 from tests.worlds.life.labs import jobs

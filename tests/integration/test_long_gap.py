@@ -8,7 +8,7 @@ import pytest
 
 from actors.participant.decision_history import DecisionHistory
 from actors.steps.core.effects import DecisionTaken
-from orchestrator.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from tests.integration.sealed_world import Training
 
 pytestmark = pytest.mark.slow

@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 
 from actors.participant.decision_archive import TURN_S
-from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.verification import proven_run
+from orchestrator.artifacts.verification.contributions import contributions
 from orchestrator.run.features.missed_records import MissedDecisions
 from orchestrator.telemetry.incidents.waiting import waiting_for
+from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.trustee.stored_runs import StoredRuns
-from orchestrator.verification import proven_run
-from orchestrator.verification.contributions import contributions
 from tests.worlds.runtime.club import ClubWorld, club_spec
 
 

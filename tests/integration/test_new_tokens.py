@@ -14,8 +14,8 @@ from safetensors.torch import load_file, save_file
 
 from actors.interface.counted_tokens import plain_ids
 from actors.run_events.driver import RowsStayFrozen
+from orchestrator.artifacts.export.places import find_checkpoint
 from orchestrator.cli.main import main
-from orchestrator.export.places import find_checkpoint
 from sharding.plan import loss_chunks
 from tests.integration.tuning import LORA, in_one_process, losses, resolved, spec_of, trained, write_base
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)

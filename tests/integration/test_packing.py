@@ -21,8 +21,8 @@ from orchestrator.config.loading import load
 from orchestrator.data.samples.conversations import plan_conversations
 from orchestrator.data.samples.packing import PackedSamples, best_fit
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.training import run_reference
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.reference.training import run_reference
 from sharding.config import CodecConfig
 from sharding.model.interface import PassContext
 from sharding.model.stage import whole_model
@@ -98,7 +98,7 @@ def test_a_mesh_that_checks_all_work_sends_no_padding_and_has_the_losses_of_padd
     seen = run.play()
     assert lengths == {8, 16, 24, 32} and seen.checks and not seen.events["work-disputed"]
     if codec != "transform":  # its bits depend on the length
-        monkeypatch.setattr("orchestrator.reference.training.trimmed_length", lambda labels: 32)
+        monkeypatch.setattr("orchestrator.run.reference.training.trimmed_length", lambda labels: 32)
     run_reference(spec.model, spec.optimizer, spec.train, ShortRows(spec), steps.append, 1, 3, codec=spec.codec)
     losses = [run.invariants.steps[step].loss for step in range(3)]
     assert losses == pytest.approx([one.loss for one in steps[:3]], rel=error)

@@ -17,9 +17,9 @@ from actors.steps.core import effects
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.run_config import RunConfig
-from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.routes import RoundRoutes
-from orchestrator.reference.training import ReferenceStep, train_steps
+from orchestrator.run.reference.local_steps import ReplicatedModel
+from orchestrator.run.reference.routes import RoundRoutes
+from orchestrator.run.reference.training import ReferenceStep, train_steps
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from orchestrator.testing.runtime.faults import begin

@@ -17,11 +17,11 @@ from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest
+from orchestrator.artifacts.trustee import by_files
+from orchestrator.artifacts.trustee.service import Trustee
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.stub_crypto import StubCrypto, credential_of
-from orchestrator.trustee import by_files
-from orchestrator.trustee.service import Trustee
-from orchestrator.trustee.stored_runs import StoredRuns
 from tests.integration.helpers import assert_trained, committed, event_texts, of_stage, voters
 from tests.integration.sealed_world import AddOnly, Training
 

@@ -15,10 +15,10 @@ from orchestrator.config.loading import load
 from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.steered import identity
-from orchestrator.reference.training import Steered, run_reference
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.run.reference.training import Steered, run_reference
 from orchestrator.testing.runtime.numpy_model import RUN
 from orchestrator.testing.runtime.real_engine import real_engine
 from orchestrator.testing.runtime.world import RuntimeWorld

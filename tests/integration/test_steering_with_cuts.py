@@ -21,13 +21,13 @@ from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import KeyRequest, withdraw
 from orchestrator.cli.stop import _club_with_cuts, stop_labs
 from orchestrator.cli.stored_status import stored_status
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.folder.host_record import hosted_here
+from orchestrator.club.job_end import check_newest_is_final
+from orchestrator.club.people.setting_requests import SettingRequests
+from orchestrator.club.short_visits import exchange_mail, send_mail
+from orchestrator.club.switching.stopping import StopWatch, note_first_start
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.folder.host_record import hosted_here
-from orchestrator.hosting.job_end import check_newest_is_final
-from orchestrator.hosting.people.setting_requests import SettingRequests
-from orchestrator.hosting.short_visits import exchange_mail, send_mail
-from orchestrator.hosting.switching.stopping import StopWatch, note_first_start
 from orchestrator.run.control.setting_orders import given_values
 from orchestrator.run.local.shared_home import Place
 from tests.integration.switching.cutting import Cutting

@@ -10,12 +10,12 @@ import pytest
 
 from actors.transport.security.identity import Owner
 from actors.transport.tunnel.held_mail import HeldMail
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.people.governance import Governance
+from orchestrator.club.people.leaving import leave_for_good
+from orchestrator.club.switching.progress import Progress
+from orchestrator.club.switching.rule import ABSENT_S
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.people.governance import Governance
-from orchestrator.hosting.people.leaving import leave_for_good
-from orchestrator.hosting.switching.progress import Progress
-from orchestrator.hosting.switching.rule import ABSENT_S
 from orchestrator.testing.trace import Violation
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player

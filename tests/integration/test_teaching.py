@@ -14,13 +14,13 @@ from benchmarks.weeks import leaks
 from benchmarks.weeks.examiner import Examiner
 from benchmarks.weeks.six_versions import write_chats as write_questions
 from checkpoint.catalog import newest_good
-from orchestrator.hosting.folder.stored_state import StoredState
-from orchestrator.hosting.folder.version_results import host_standing
-from orchestrator.hosting.formats.versions import Version, is_worse
-from orchestrator.reference.training import train_whole_model
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.club.folder.stored_state import StoredState
+from orchestrator.club.folder.version_results import host_standing
+from orchestrator.club.formats.versions import Version, is_worse
+from orchestrator.run.reference.training import train_whole_model
 from orchestrator.testing.runtime.real_engine import real_engine
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.model.stage import whole_model
 from tests.integration.test_preference import kill_after_work
 from tests.integration.tuning import (
@@ -34,8 +34,8 @@ from tests.integration.tuning import (
     world_of,
     write_base,
 )
-from tests.orchestrator.hosting.homes import write_chats
-from tests.orchestrator.hosting.test_life import notice
+from tests.orchestrator.club.homes import write_chats
+from tests.orchestrator.club.test_life import notice
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 from tests.worlds.runtime.club import ClubWorld, club_spec
 

@@ -6,13 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
-from orchestrator.reference.training import run_reference
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.saved.saved_tokenizer import save_tokenizer
+from orchestrator.run.reference.training import run_reference
 from orchestrator.testing.runtime.real_engine import real_engine
 from orchestrator.testing.runtime.world import RuntimeWorld
 from tests.orchestrator.data.chat.models import model_folder

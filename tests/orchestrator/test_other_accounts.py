@@ -14,13 +14,13 @@ import pytest
 from rich.console import Console
 
 from orchestrator.config.loading import load
-from orchestrator.output import own_account
-from orchestrator.output.own_account import is_own_account
+from orchestrator.environment.output import own_account
+from orchestrator.environment.output.own_account import is_own_account
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.sinks.live_page import PageServer
 from orchestrator.telemetry.sinks.page_proxy import PageProxy
-from tests.orchestrator.gateway.support import serving
-from tests.orchestrator.member_page.conftest import finished, page  # noqa: F401
+from tests.orchestrator.club.member_page.conftest import finished, page  # noqa: F401
+from tests.orchestrator.inference.gateway.support import serving
 
 NOBODY = 65534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a socket to another account")

@@ -13,18 +13,18 @@ from rich.console import Console
 
 from actors.interface.spec import ParticipantSpec
 from orchestrator.cli.joining.join import is_renewed, prepare
+from orchestrator.club.guest import GuestCommand
+from orchestrator.club.host import HostCommand, HostOptions, training_of
+from orchestrator.club.host_config import host_config, remembered_for
+from orchestrator.club.log.head import current_notice
+from orchestrator.club.remembered import remembered_join
 from orchestrator.config.run_config import RunConfig
-from orchestrator.hosting.guest import GuestCommand
-from orchestrator.hosting.host import HostCommand, HostOptions, training_of
-from orchestrator.hosting.host_config import host_config, remembered_for
-from orchestrator.hosting.log.head import current_notice
-from orchestrator.hosting.remembered import remembered_join
-from orchestrator.joining.background import Waiting
+from orchestrator.run.joining.background import Waiting
 from orchestrator.run.participants.invitations import invited_specs, read_invitation
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_config
 from tessera.own_parts import prepared
-from tests.orchestrator.hosting.homes import UnmeasuredSystem
+from tests.orchestrator.club.homes import UnmeasuredSystem
 from tests.releases.clubs import state_home
 from tests.releases.conftest import FOLDER
 

@@ -11,11 +11,11 @@ from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT
 from actors.transport.security.identity import Identity
+from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
-from orchestrator.hosting.formats.notice import stored_notice
+from orchestrator.club.formats.notice import stored_notice
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.trustee.stored_runs import StoredRuns
 from tests.releases.clubs import HOST, INVITED, MOMENTS, PEOPLE, site_folder, state_home, unpack_club
 
 

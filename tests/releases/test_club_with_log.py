@@ -12,12 +12,12 @@ from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT, state_folder
 from checkpoint.sealing import mailbox
-from orchestrator.hosting.log.head import later_head, stored_head
-from orchestrator.hosting.remembered import remembered_join
+from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.club.log.head import later_head, stored_head
+from orchestrator.club.remembered import remembered_join
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.trustee.stored_runs import StoredRuns
-from tests.orchestrator.hosting.homes import Homes, Machines
+from tests.orchestrator.club.homes import Homes, Machines
 from tests.releases.clubs import HOST, INVITED, PEOPLE, WITH_LOG, site_folder, unpack_club
 
 REQUEST = "rqay-bv7i-w3od-wwf3-obmm"

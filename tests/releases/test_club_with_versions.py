@@ -8,11 +8,11 @@ import shutil
 import pytest
 
 from actors.participant.storage.state_dir import state_folder
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.versions.feedback import Feedback
-from orchestrator.member_page.conversations import Conversations
-from orchestrator.trustee.key_folder import OWNER, KeyFolder
-from tests.orchestrator.hosting.homes import Homes
+from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.member_page.conversations import Conversations
+from orchestrator.club.versions.feedback import Feedback
+from tests.orchestrator.club.homes import Homes
 from tests.releases.clubs import HOST, PEOPLE, TWO_VERSIONS, site_folder, unpack_club
 
 REQUEST = "4dus-pi24-3dcs-zynp-s5e7"

@@ -39,8 +39,8 @@ CALLS = {
     "tessera.nn:LlamaBlock": ("model", ""),
     "tessera.nn:ModelConfig": ("", "hidden_size= intermediate_size= norm_eps= vocab_size="),
     "tessera.nn:RMSNorm": ("hidden_size eps", ""),
-    "orchestrator.export.generation:load_model": ("source", ""),
-    "orchestrator.export.generation:TextModel.stream": ("self prompt", "max_tokens="),
+    "orchestrator.artifacts.export.generation:load_model": ("source", ""),
+    "orchestrator.artifacts.export.generation:TextModel.stream": ("self prompt", "max_tokens="),
 }
 FIELDS = {
     "tessera:Event": "kind detail participant severity time data",

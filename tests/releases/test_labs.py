@@ -13,10 +13,10 @@ from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.kept_folder import KeptFolder
 from actors.participant.storage.state_dir import KEPT, state_folder
 from actors.shards.storage.state_saver import snapshot_folder
+from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
-from orchestrator.hosting.log.head import stored_head
-from orchestrator.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.trustee.stored_runs import StoredRuns
+from orchestrator.club.log.head import stored_head
 from sharding.local_config import LocalConfig
 from tests.releases.labs import (
     APPROVED,

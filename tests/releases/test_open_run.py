@@ -15,23 +15,23 @@ from actors.messaging.gossip_driver import read_saved
 from actors.participant.decision_history import DecisionHistory
 from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Identity, Owner
+from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.cli.main import main
 from orchestrator.config.paths import with_absolute_paths
-from orchestrator.joining.account import own_account
-from orchestrator.ledger.ledger_file import read_ledger
-from orchestrator.public_page.folder import PageFolder
-from orchestrator.public_page.summary import Summary
-from orchestrator.public_page.writer import PageWriter
+from orchestrator.open_run.admission.client import DoorClient
+from orchestrator.open_run.admission.files import OwnerFiles
+from orchestrator.open_run.admission.line import PublicLine
+from orchestrator.open_run.contributor.account import own_account
+from orchestrator.open_run.public_page.folder import PageFolder
+from orchestrator.open_run.public_page.summary import Summary
+from orchestrator.open_run.public_page.writer import PageWriter
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.run.public.client import DoorClient
-from orchestrator.run.public.files import OwnerFiles
-from orchestrator.run.public.line import PublicLine
-from orchestrator.saved.continued_config import load_for
+from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from sharding.plan.steering import History
-from tests.orchestrator.public_page.open_run import OpenRun
-from tests.orchestrator.run.public.test_service import opened, status_of
+from tests.orchestrator.open_run.admission.test_service import opened, status_of
+from tests.orchestrator.open_run.public_page.open_run import OpenRun
 from tests.ports import free_ports
 from tests.releases.clubs import state_home
 from tests.releases.conftest import FOLDER

@@ -9,16 +9,16 @@ import pytest
 import yaml
 
 from checkpoint.format.manifest import parse_manifest
+from orchestrator.artifacts.saved.continued_config import load_for
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.settings import asked_settings, settings_hash
+from orchestrator.club.host_config import host_config
 from orchestrator.config.loading import as_yaml
 from orchestrator.config.paths import with_absolute_paths
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.settings import asked_settings, settings_hash
-from orchestrator.hosting.host_config import host_config
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.saved.continued_config import load_for
 from tessera.testing import simulate
-from tests.orchestrator.hosting.homes import Homes, prepared
+from tests.orchestrator.club.homes import Homes, prepared
 from tests.releases.clubs import HOST, LEVEL_15, TWO_VERSIONS, WITH_LOG, unpack_club
 from tests.releases.conftest import only
 

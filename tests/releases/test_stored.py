@@ -28,14 +28,13 @@ from checkpoint.format.manifest import parse_manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.cli.joining.join import joining_config, prepare
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_dict, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.installation.versions import VERSION
-from orchestrator.ledger.genesis import Genesis
-from orchestrator.ledger.ledger_file import read_ledger
+from orchestrator.environment.installation.versions import VERSION
 from orchestrator.migrations.setting_names import RETIRED
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import genesis_of
@@ -44,7 +43,8 @@ from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.saved.continued_config import load_for
+from orchestrator.telemetry.ledger.genesis import Genesis
+from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from orchestrator.telemetry.report.report import Report
 from tests.releases.conftest import FOLDER, only
 from tests.sharding.support.engines import build_engine

@@ -14,14 +14,14 @@ from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.log.head import stored_head
-from orchestrator.hosting.switching.cuts import approved_plan, labs_of, with_own_seats
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.log.head import stored_head
+from orchestrator.club.switching.cuts import approved_plan, labs_of, with_own_seats
 from orchestrator.run.participants.invitations import invited_specs, read_invitation
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.trustee.key_folder import OWNER, KeyFolder
-from orchestrator.trustee.stored_runs import StoredRuns
 from tests.releases.labs import HOST, LABS, job_config, log_in, site_folder
 from tests.releases.switched_labs import HASHES, LOSSES, SEATS, STOPPED_AFTER, SWITCHED_AFTER, unpack_switched_labs
 from tests.releases.test_stored import trained_losses

@@ -73,8 +73,12 @@ def test_there_is_no_import_cycle_between_files_or_folders() -> None:
 def test_subfolders_hide_no_import_cycle_between_components() -> None:
     """If `run/answering` imports `export`, then `export` must not import `run/checkpoints`."""
     graph = component_graph(modules())
-    assert {"orchestrator.serving", "orchestrator.gateway", "orchestrator.export"} <= graph["orchestrator.run"]
-    assert "orchestrator.ledger" in graph["orchestrator.telemetry"]
+    assert {
+        "orchestrator.inference.serving",
+        "orchestrator.inference.gateway",
+        "orchestrator.artifacts.export",
+    } <= graph["orchestrator.run"]
+    assert "orchestrator.telemetry.ledger" in graph["orchestrator.telemetry"]
     assert cycles(graph) == []
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from actors.shards.memory_fit import free_memory
 from orchestrator.config import home_threads
-from orchestrator.doctor.machine import check_memory, check_processor
+from orchestrator.run.doctor.machine import check_memory, check_processor
 from sharding import limits
 from sharding.accelerators import accelerator
 

@@ -7,7 +7,7 @@ import transformers
 
 from benchmarks.finetune.mesh_runs import simulated
 from orchestrator.cli.main import main
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from tests.hub import real_model
 from tests.orchestrator.data.chat.models import smollm
 

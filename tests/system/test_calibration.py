@@ -6,8 +6,8 @@ import pytest
 
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.training import run_reference
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.run.reference.training import run_reference
 from tests.sharding.pretrained.models import save_model
 from tests.system.conftest import SMALL
 from tests.system.runs import event_fields, good

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.testbed.loopback_club import loopback_club
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from tests.ports import free_ports
 from tests.system.conftest import HANGS_S
 

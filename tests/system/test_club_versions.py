@@ -12,22 +12,22 @@ import pytest
 from playwright.sync_api import expect
 
 from benchmarks.testbed.loopback_club import loopback_club
+from orchestrator.club.folder.club_folder import ClubFolder, versions_json
+from orchestrator.club.folder.settings import DEFAULTS
+from orchestrator.club.log.changes import Word
+from orchestrator.club.member_page.jobs import Jobs
+from orchestrator.club.member_page.page import PORT_FILE
+from orchestrator.club.people.governance import Governance
+from orchestrator.club.versions.version_data import empty_data_folder, with_club_validation
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import FirstSample, OpenTokens
-from orchestrator.hosting.folder.club_folder import ClubFolder, versions_json
-from orchestrator.hosting.folder.settings import DEFAULTS
-from orchestrator.hosting.log.changes import Word
-from orchestrator.hosting.people.governance import Governance
-from orchestrator.hosting.versions.version_data import empty_data_folder, with_club_validation
-from orchestrator.member_page.jobs import Jobs
-from orchestrator.member_page.page import PORT_FILE
 from orchestrator.migrations.stored_settings import omitted
-from orchestrator.reference.training import train_whole_model
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.reference.training import train_whole_model
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer
 from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot
-from tests.orchestrator.hosting.homes import write_chats
+from tests.orchestrator.club.homes import write_chats
 from tests.ports import free_ports
 from tests.releases.clubs import PEOPLE, TWO_VERSIONS, command_of, site_folder, state_home, unpack_club
 from tests.releases.conftest import FOLDER

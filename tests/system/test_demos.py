@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.demos import janitor, open_demo
-from orchestrator.installation.import_path import PACKAGES, ROOT
+from orchestrator.cli.demos import janitor, open_demo
+from orchestrator.environment.installation.import_path import PACKAGES, ROOT
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 

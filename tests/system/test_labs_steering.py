@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.orchestrator.hosting.labs import CPU, FOUNDING, code_in, write_plans
+from tests.orchestrator.club.labs import CPU, FOUNDING, code_in, write_plans
 from tests.ports import free_ports
 from tests.system.commands.conftest import ended, in_job  # noqa: F401
 from tests.system.commands.test_labs import mail

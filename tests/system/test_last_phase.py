@@ -9,8 +9,8 @@ import transformers
 from benchmarks.open.journey import PACE, RUN, Story, settings_in
 from benchmarks.testbed.loopback_club import loopback_club
 from benchmarks.testbed.netlab.club import HANGS_S
-from orchestrator.installation.run_configs import RUN_CONFIGS
-from tests.orchestrator.export.runs import loaded
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from tests.orchestrator.artifacts.export.runs import loaded
 from tests.ports import free_ports
 
 pytestmark = pytest.mark.system

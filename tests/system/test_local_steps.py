@@ -6,9 +6,9 @@ import pytest
 
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.local_steps import run_local_steps
-from orchestrator.reference.routes import recorded_routes
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.run.reference.local_steps import run_local_steps
+from orchestrator.run.reference.routes import recorded_routes
 from tests.system.conftest import SMALL
 
 pytestmark = pytest.mark.system

@@ -8,9 +8,9 @@ import shutil
 import pytest
 
 from benchmarks.testbed.loopback_club import loopback_club
-from orchestrator.member_page.page import PORT_FILE
+from orchestrator.club.member_page.page import PORT_FILE
 from tests.browser import WIDE, chromium, needs_chromium
-from tests.orchestrator.member_page.test_open_tab import shows_only_that_it_is_cut_off, visible
+from tests.orchestrator.club.member_page.test_open_tab import shows_only_that_it_is_cut_off, visible
 from tests.ports import free_ports
 from tests.releases.clubs import unpack_club
 

@@ -13,11 +13,11 @@ from benchmarks.testbed.loopback_club import loopback_club
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.installation.import_path import ROOT
-from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.reference.local_steps import run_local_steps
-from orchestrator.reference.routes import recorded_routes
+from orchestrator.environment.installation.import_path import ROOT
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.preparation.resolve import resolve_config
+from orchestrator.run.reference.local_steps import run_local_steps
+from orchestrator.run.reference.routes import recorded_routes
 from tests.ports import free_ports
 from tests.system.conftest import SMALL
 

@@ -19,11 +19,11 @@ import transformers
 
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from tests.orchestrator.artifacts.export.runs import base_model, greedy, loaded, sentencepiece_tokenizer, train
 from tests.orchestrator.data.chat.models import smollm
-from tests.orchestrator.export.runs import base_model, greedy, loaded, sentencepiece_tokenizer, train
-from tests.orchestrator.gateway import support
-from tests.orchestrator.gateway.test_agents import turns, vocabulary_of
+from tests.orchestrator.inference.gateway import support
+from tests.orchestrator.inference.gateway.test_agents import turns, vocabulary_of
 from tests.ports import free_ports
 
 pytestmark = [pytest.mark.connected, pytest.mark.slow]

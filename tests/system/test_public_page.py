@@ -10,10 +10,10 @@ import pytest
 from benchmarks.open.journey import PACE, RUN, Story, settings_in
 from benchmarks.testbed.loopback_club import loopback_club
 from orchestrator.cli.main import main
-from orchestrator.public_page.summary import NO_NEWS_S
+from orchestrator.open_run.public_page.summary import NO_NEWS_S
 from tests.browser import browser_at, expect, needs_chromium, screenshot
-from tests.orchestrator.public_page.test_open_tab import claims_of_work
-from tests.orchestrator.public_page.test_sharing import QuietHandler, served
+from tests.orchestrator.open_run.public_page.test_open_tab import claims_of_work
+from tests.orchestrator.open_run.public_page.test_sharing import QuietHandler, served
 from tests.ports import free_ports
 from tests.system.test_open_run import TWIN
 from tests.tabs import HANGS_S

@@ -13,11 +13,11 @@ import pytest
 from benchmarks.serve.measures import answer_with_kill
 from benchmarks.serve.peer import MODEL, Transformers, chat_prompts
 from benchmarks.serve.served_run import ServedRun, served
+from orchestrator.artifacts.trustee.consent import pending_requests
 from orchestrator.cli.main import main
-from orchestrator.trustee.consent import pending_requests
 from tests.hub import real_model
-from tests.orchestrator.evaluation.test_eval import harness_scores, write_tasks
-from tests.orchestrator.evaluation.test_eval import local_datasets as local_datasets
+from tests.orchestrator.inference.evaluation.test_eval import harness_scores, write_tasks
+from tests.orchestrator.inference.evaluation.test_eval import local_datasets as local_datasets
 from tests.system.conftest import HANGS_S, PACED, ROOT, committed, committed_steps, wait_for
 from tests.system.fork_server import FORKED
 

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from orchestrator.hosting.log.head import stored_head
+from orchestrator.club.log.head import stored_head
 from tests.system.slurm_jobs import users_environment, wait_for_state
 from tests.system.slurm_labs import connected_labs, from_guide, in_background
 from tests.system.test_slurm_labs import train_on

@@ -12,7 +12,7 @@ import pytest
 from safetensors import safe_open
 
 from tests.docs.pages import write_texts
-from tests.orchestrator.hosting.labs import code_in
+from tests.orchestrator.club.labs import code_in
 from tests.system.conftest import PACED, wait_for
 from tests.system.slurm_cluster import ADDRESSES
 from tests.system.slurm_jobs import journal, users_environment, wait_for_state

@@ -14,12 +14,12 @@ from safetensors.torch import load_file
 
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.training import train_whole_model
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.reference.training import train_whole_model
 from sharding.model.stage import whole_model
 from tests.docs.pages import write_texts
 from tests.offline_wandb import offline_losses
-from tests.orchestrator.hosting.labs import code_in
+from tests.orchestrator.club.labs import code_in
 from tests.system.conftest import PACED
 from tests.system.slurm_cluster import ADDRESSES
 from tests.system.slurm_jobs import users_environment, wait_for_state

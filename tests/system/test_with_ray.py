@@ -36,7 +36,7 @@ def test_the_readmes_job_trains_on_its_own_cluster_and_leaves_its_report_at_home
     commands = [command for block in blocks(ROOT / "README.md") for command in block.commands]
     (line,) = (command for command in commands if command.startswith("scripts/with-ray"))
     variables = {"HOME": str(tmp_path), "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])}
-    command = [sys.executable, "-m", "orchestrator.demos.with_ray", *shlex.split(line)[1:], "train.steps=2"]
+    command = [sys.executable, "-m", "orchestrator.cli.demos.with_ray", *shlex.split(line)[1:], "train.steps=2"]
     subprocess.run(command, cwd=ROOT, env=os.environ | variables, check=True, timeout=HANGS_S)
     (report,) = (tmp_path / "tessera").glob("*/report.json")
     assert json.loads(report.read_text())["totals"]["outcome"] == "finished"

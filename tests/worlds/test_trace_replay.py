@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.scenarios.trace import TraceLine
+from orchestrator.config.scenarios.trace import TraceLine
 from tests.worlds.elastic.trace_replay import Replay, TraceSetting, trace_world
 
 

@@ -51,7 +51,7 @@ WITHOUT = (
     "tests/benchmarks/mutation/*",  # tests of this tool itself
     # need root, and names that two workers on one machine would share
     "tests/actors/transport/emulation/test_against_netlab.py",
-    *_in("tests", "integration/test_homes", "integration/test_two_machines", "orchestrator/doctor/test_path"),
+    *_in("tests", "integration/test_homes", "integration/test_two_machines", "orchestrator/run/doctor/test_path"),
 )
 """Test files that are not run."""
 

@@ -23,8 +23,8 @@ from actors.steps.schema.message import Channel
 from benchmarks.open.faulty.outcome import AMOUNTS, TIMES
 from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import OpenRunWorld
+from orchestrator.open_run.admission.capacity import free_seats
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.run.public.capacity import free_seats
 from orchestrator.testing.network import Quality
 from orchestrator.testing.steps.passes import PLACES
 from sharding.config import AveragingConfig

@@ -7,9 +7,9 @@ from functools import cache
 
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.trial.arms import Arm, Role, arms_of, boundaries_arm, ratio_with_same_codes
-from orchestrator.trial.scale import Scale, scale_of
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.planning.trial.arms import Arm, Role, arms_of, boundaries_arm, ratio_with_same_codes
+from orchestrator.planning.trial.scale import Scale, scale_of
 
 WIDTH = 48
 """The smallest width whose controls are far enough apart."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from orchestrator.trial.arms import Role
-from orchestrator.trial.results import Results, Trained
+from orchestrator.planning.trial.arms import Role
+from orchestrator.planning.trial.results import Results, Trained
 
 
 def figures_of(trial: Results, others: Mapping[str, Trained]) -> dict[str, float]:

@@ -11,12 +11,12 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from benchmarks.quality.open_run.designs import RELEASED_RECIPE, SOAP, shipped
-from orchestrator.trial.arms import Arm, Role, arms_of
-from orchestrator.trial.candidates import Candidate
-from orchestrator.trial.procedure import tune_candidate
-from orchestrator.trial.results import Results, TokenFactor, Trained
-from orchestrator.trial.scale import Scale, scale_of
-from orchestrator.trial.tuning import MOMENTA, Train, Tuning, train_tuned, tune, with_optimizer_settings
+from orchestrator.planning.trial.arms import Arm, Role, arms_of
+from orchestrator.planning.trial.candidates import Candidate
+from orchestrator.planning.trial.procedure import tune_candidate
+from orchestrator.planning.trial.results import Results, TokenFactor, Trained
+from orchestrator.planning.trial.scale import Scale, scale_of
+from orchestrator.planning.trial.tuning import MOMENTA, Train, Tuning, train_tuned, tune, with_optimizer_settings
 
 WIDTH = 32
 REPLICAS = 8

@@ -13,12 +13,12 @@ from rich.table import Table
 from benchmarks.quality.open_run.designs import trial_arms
 from benchmarks.quality.open_run.study import key_of, study_data, train_with_bar
 from benchmarks.result_cache import ResultCache
+from orchestrator.planning.trial.arms import Arm
+from orchestrator.planning.trial.results import Trained
+from orchestrator.planning.trial.scale import Scale
+from orchestrator.planning.trial.training import ExactModel
+from orchestrator.planning.trial.tuning import halved, with_optimizer_settings
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.trial.arms import Arm
-from orchestrator.trial.results import Trained
-from orchestrator.trial.scale import Scale
-from orchestrator.trial.training import ExactModel
-from orchestrator.trial.tuning import halved, with_optimizer_settings
 from sharding.model.interface import StageModule
 from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import partition

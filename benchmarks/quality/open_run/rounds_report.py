@@ -21,10 +21,10 @@ from benchmarks.quality.open_run.recipes import (
     variant_arms,
 )
 from benchmarks.quality.open_run.study import MissingError
-from orchestrator.trial.arms import Role
-from orchestrator.trial.results import Results, Trained
-from orchestrator.trial.scale import Scale
-from orchestrator.trial.tuning import Train
+from orchestrator.planning.trial.arms import Role
+from orchestrator.planning.trial.results import Results, Trained
+from orchestrator.planning.trial.scale import Scale
+from orchestrator.planning.trial.tuning import Train
 
 
 def rounds_figures(scale: Scale, train: Train, console: Console) -> dict[str, float]:

@@ -20,15 +20,15 @@ from benchmarks.result_cache import ResultCache
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.planning.closed_run import differing_settings
+from orchestrator.planning.trial.arms import Arm
+from orchestrator.planning.trial.results import Trained
+from orchestrator.planning.trial.scale import Scale
+from orchestrator.planning.trial.text import TrialText
+from orchestrator.planning.trial.training import ExactModel, train_arm
+from orchestrator.planning.trial.tuning import Train
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.trial.arms import Arm
-from orchestrator.trial.results import Trained
-from orchestrator.trial.scale import Scale
-from orchestrator.trial.text import TrialText
-from orchestrator.trial.training import ExactModel, train_arm
-from orchestrator.trial.tuning import Train
 from sharding.config import INT8
 from tessera.registry import in_this_process
 

@@ -16,12 +16,12 @@ from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How, is_renewed, join_run
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.suggestions import quoted
-from orchestrator.doctor.command import warn_of_unused_proxies
-from orchestrator.joining.background import STARTED_AGAIN
-from orchestrator.joining.ticket_file import TICKET_FILE, read_ticket, without_secret
+from orchestrator.open_run.admission.line import PublicLine, is_public_line
+from orchestrator.run.doctor.command import warn_of_unused_proxies
+from orchestrator.run.joining.background import STARTED_AGAIN
+from orchestrator.run.joining.ticket_file import TICKET_FILE, read_ticket, without_secret
 from orchestrator.run.local.join_lock import TakenElsewhereError
 from orchestrator.run.participants.tickets import Ticket, is_ticket
-from orchestrator.run.public.line import PublicLine, is_public_line
 
 JOINED_RUN = "TESSERA_JOINED_RUN"
 """The variable that tells a command without arguments which run it was in, when it has started itself again."""
@@ -76,7 +76,7 @@ def _join(options: argparse.Namespace, console: Console) -> int:
     if re.match("https?://", text, re.IGNORECASE) and not is_ticket(text):
         raise ConfigError("This is the address of a page. Open it, and paste the `tessera join` command that it shows.")
     if not text or joined_folders(text):
-        from orchestrator.hosting.remembered import hosting_labs_folder, remembered_join
+        from orchestrator.club.remembered import hosting_labs_folder, remembered_join
 
         if (folder := hosting_labs_folder(text)) is not None:
             from orchestrator.cli.joining.host import join_without_ticket, refuse_guests_flags

@@ -12,16 +12,24 @@ from rich.console import Console
 from actors.transport.connections.proxy import use_proxy
 from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How
-from orchestrator.joining.account import own_account, stored_account
-from orchestrator.joining.background import Waiting, service_unit, start_in_background
-from orchestrator.joining.cards import SEAT, end_cards, further_seats, note_card, own_seat, seat_folder, seat_key
-from orchestrator.joining.contributor import ContributorRole, limits_config
-from orchestrator.joining.door_queue import RunFinishedError
-from orchestrator.joining.runner import join_checked
-from orchestrator.joining.system import RunningSystem
+from orchestrator.open_run.admission.client import DoorClient, exchange_over_tcp
+from orchestrator.open_run.admission.line import PublicLine
+from orchestrator.open_run.contributor.account import own_account, stored_account
+from orchestrator.open_run.contributor.cards import (
+    SEAT,
+    end_cards,
+    further_seats,
+    note_card,
+    own_seat,
+    seat_folder,
+    seat_key,
+)
+from orchestrator.open_run.contributor.door_queue import RunFinishedError
+from orchestrator.open_run.contributor.role import ContributorRole, limits_config
+from orchestrator.run.joining.background import Waiting, service_unit, start_in_background
+from orchestrator.run.joining.runner import join_checked
+from orchestrator.run.joining.system import RunningSystem
 from orchestrator.run.local.join_lock import TakenElsewhereError, present_joins
-from orchestrator.run.public.client import DoorClient, exchange_over_tcp
-from orchestrator.run.public.line import PublicLine
 from orchestrator.telemetry.terminal.contributor import standing_line
 from tessera.process_system import ProcessSystem
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from rich.console import Console
 
 from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, known_addresses, prepare
-from orchestrator.doctor.command import show_findings
+from orchestrator.run.doctor.command import show_findings
 from orchestrator.run.participants.tickets import Ticket
 from sharding.parts import find_part
 

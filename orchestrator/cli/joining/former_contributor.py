@@ -10,11 +10,11 @@ from collections.abc import Callable, Sequence
 
 from actors.limits.allowance import LEAVE, PAUSE, USAGE
 from actors.participant.storage.state_dir import joined_folder
-from orchestrator.joining.background import PROGRAM, Waiting
-from orchestrator.joining.contributor import NEWS_S, ContributorRole, certify
-from orchestrator.joining.role import RunEnded
+from orchestrator.open_run.admission.client import DoorClient
+from orchestrator.open_run.contributor.role import NEWS_S, ContributorRole, certify
+from orchestrator.run.joining.background import PROGRAM, Waiting
+from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.run.public.client import DoorClient
 from tessera.process_system import ProcessSystem
 
 END_S = 30.0

@@ -9,19 +9,19 @@ from pathlib import Path
 
 from rich.console import Console
 
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.host_record import Training
+from orchestrator.club.founding.cutting_anew import CuttingAnew
+from orchestrator.club.founding.hosting import found_club, invite_labs
+from orchestrator.club.founding.joining import approve_founding, declare_lab
+from orchestrator.club.host import HostOptions
+from orchestrator.club.short_visits import exchange_mail, send_mail
+from orchestrator.club.system import System
 from orchestrator.config.given import from_argument
 from orchestrator.config.job_files import check_folder_outside_job
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.folder.host_record import Training
-from orchestrator.hosting.founding.cutting_anew import CuttingAnew
-from orchestrator.hosting.founding.hosting import found_club, invite_labs
-from orchestrator.hosting.founding.joining import approve_founding, declare_lab
-from orchestrator.hosting.host import HostOptions
-from orchestrator.hosting.short_visits import exchange_mail, send_mail
-from orchestrator.hosting.system import System
-from orchestrator.joining.ticket_config import is_renewed
-from orchestrator.joining.ticket_file import TICKET_FILE, read_tickets
+from orchestrator.run.joining.ticket_config import is_renewed
+from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
 from orchestrator.run.participants.tickets import Ticket, is_ticket
 
 DEFAULTS = {

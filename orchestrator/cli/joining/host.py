@@ -13,17 +13,17 @@ from pathlib import Path
 from rich.console import Console
 
 from orchestrator.cli.joining.founding import found_command, founds, labs_defaults, with_founding_options
+from orchestrator.club import runner
+from orchestrator.club.founding.taking_over import take_over_cuts
+from orchestrator.club.host import HostOptions, training_of
+from orchestrator.club.host_config import host_config, other_clubs, remembered_for, settings_in, taken_over_id
+from orchestrator.club.runner import OF_A_MACHINE as OF_A_MACHINE
+from orchestrator.club.succession import inherited_club, take_over
+from orchestrator.club.system import CommandSystem
 from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.config.run_config import ConfigError
-from orchestrator.doctor.command import warn_of_unused_proxies
-from orchestrator.hosting import runner
-from orchestrator.hosting.founding.taking_over import take_over_cuts
-from orchestrator.hosting.host import HostOptions, training_of
-from orchestrator.hosting.host_config import host_config, other_clubs, remembered_for, settings_in, taken_over_id
-from orchestrator.hosting.runner import OF_A_MACHINE as OF_A_MACHINE
-from orchestrator.hosting.succession import inherited_club, take_over
-from orchestrator.hosting.system import CommandSystem
-from orchestrator.joining.background import service_unit
+from orchestrator.run.doctor.command import warn_of_unused_proxies
+from orchestrator.run.joining.background import service_unit
 from tessera import runs
 from tessera.club_system import ThisMachine
 from tessera.dry_run import check_run

@@ -9,16 +9,16 @@ from rich.console import Console
 
 from checkpoint.compat.moved import warn
 from orchestrator.cli.joining.join import How
-from orchestrator.hosting import runner
-from orchestrator.hosting.backup import remember_command
-from orchestrator.hosting.folder.stored_state import FINISHED as FINISHED
-from orchestrator.hosting.guest import ASK_S as ASK_S
-from orchestrator.hosting.guest import GuestCommand
-from orchestrator.hosting.guest import asked_to_dial_back as asked_to_dial_back
-from orchestrator.hosting.life.guest_life import UNFINISHED_S as UNFINISHED_S
-from orchestrator.hosting.system import CommandSystem
-from orchestrator.joining.background import Waiting, service_unit, start_in_background
-from orchestrator.joining.ticket_config import prepare
+from orchestrator.club import runner
+from orchestrator.club.backup import remember_command
+from orchestrator.club.folder.stored_state import FINISHED as FINISHED
+from orchestrator.club.guest import ASK_S as ASK_S
+from orchestrator.club.guest import GuestCommand
+from orchestrator.club.guest import asked_to_dial_back as asked_to_dial_back
+from orchestrator.club.life.guest_life import UNFINISHED_S as UNFINISHED_S
+from orchestrator.club.system import CommandSystem
+from orchestrator.run.joining.background import Waiting, service_unit, start_in_background
+from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.tickets import Ticket
 from tessera.club_system import ThisMachine

@@ -6,12 +6,12 @@ import socket
 import sys
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.installation.install_line import install_command
+from orchestrator.environment.installation.install_line import install_command
+from orchestrator.open_run.admission import preflight
+from orchestrator.open_run.admission.files import OwnerFiles
+from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.run.control.run_connection import load_owner
 from orchestrator.run.local.active_runs import find_run
-from orchestrator.run.public import preflight
-from orchestrator.run.public.files import OwnerFiles
-from orchestrator.run.public.line import PublicLine
 
 
 def print_public_line(

@@ -19,12 +19,13 @@ from actors.transport.security.vouchers import Delegate, Voucher
 from actors.transport.wire.errors import IdentityError
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
+from orchestrator.artifacts.trustee.sealed_run import readers
+from orchestrator.club.folder.host_record import Training, checked_person, free_name, hosted_here, person_group
+from orchestrator.club.guest import HOSTED as HOSTED
+from orchestrator.club.succession import is_succeeded
+from orchestrator.club.tickets import hosted_ticket
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.host_record import Training, checked_person, free_name, hosted_here, person_group
-from orchestrator.hosting.guest import HOSTED as HOSTED
-from orchestrator.hosting.succession import is_succeeded
-from orchestrator.hosting.tickets import hosted_ticket
-from orchestrator.installation.install_line import install_command
+from orchestrator.environment.installation.install_line import install_command
 from orchestrator.run.control.run_connection import connect, is_other_owner, load_owner
 from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
 from orchestrator.run.participants.invitations import RunData
@@ -33,7 +34,6 @@ from orchestrator.run.participants.run_settings import for_level, shared_setting
 from orchestrator.run.participants.secret_arguments import STANDARD_INPUT
 from orchestrator.run.participants.site_shares import site_group
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
-from orchestrator.trustee.sealed_run import readers
 
 ANSWER_S = 10.0
 MAX_MACHINES = 64

@@ -29,7 +29,7 @@ from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.digest import digest_all
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
-from orchestrator.installation.run_configs import FACTS, ORDINARY
+from orchestrator.environment.installation.run_configs import FACTS, ORDINARY
 
 
 class Corpus(Protocol):

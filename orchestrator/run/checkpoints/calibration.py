@@ -7,8 +7,8 @@ import dataclasses
 from pydantic import TypeAdapter
 
 from checkpoint.format.manifest import Manifest
+from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, saved_settings
 from orchestrator.config.run_config import RunConfig
-from orchestrator.saved.changed_settings import has_same_training_samples, saved_settings
 from sharding.codecs.preparation import calibration_length, is_calibrated
 from sharding.plan.partition import partition
 

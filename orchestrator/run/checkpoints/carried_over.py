@@ -6,13 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from checkpoint.format.manifest import OPEN, Manifest
-from orchestrator.config.checks import check
-from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.samples.source import OpenTokens
-from orchestrator.data.samples.splitting import shard_splits
-from orchestrator.run.participants.run_settings import CARRIED_OVER_LEVEL
-from orchestrator.saved.best import other_context
-from orchestrator.saved.changed_settings import (
+from orchestrator.artifacts.saved.best import other_context
+from orchestrator.artifacts.saved.changed_settings import (
     changed_settings,
     has_earlier_invitation,
     has_other_validation,
@@ -22,6 +17,11 @@ from orchestrator.saved.changed_settings import (
     validation_of,
     with_saved_rows,
 )
+from orchestrator.config.checks import check
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.samples.splitting import shard_splits
+from orchestrator.run.participants.run_settings import CARRIED_OVER_LEVEL
 
 
 def with_earlier_validation(config: RunConfig, manifest: Manifest) -> RunConfig:

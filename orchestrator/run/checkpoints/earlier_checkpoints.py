@@ -18,10 +18,10 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, recent_catalog
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.best import why_not_comparable
+from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, saved_settings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.store_choice import is_last_checkpoint
-from orchestrator.saved.best import why_not_comparable
-from orchestrator.saved.changed_settings import has_same_training_samples, saved_settings
 
 _NAMED = 8
 """A message names this many folders."""

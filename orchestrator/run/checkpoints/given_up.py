@@ -11,9 +11,9 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.changed_settings import saved_settings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.own_training import is_same_training
-from orchestrator.saved.changed_settings import saved_settings
 
 
 def given_up(config: RunConfig, asked: CheckpointConfig) -> list[StepsGivenUp]:

@@ -7,14 +7,14 @@ import json
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, saved_settings, with_saved_rows
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.digest import digest
 from orchestrator.data.fingerprint import was_validated_on
 from orchestrator.data.samples.kept import MAX_PASSAGES, Passage
 from orchestrator.data.samples.source import FirstSample, OpenTokens
-from orchestrator.output.shareable import shareable
-from orchestrator.saved.changed_settings import has_same_training_samples, saved_settings, with_saved_rows
+from orchestrator.environment.output.shareable import shareable
 
 MAX_BYTES = 1 << 20
 KEPT = "the held-out text of the checkpoint's run stays held out, and validation uses only that"

@@ -10,11 +10,11 @@ from checkpoint.format.errors import NoCheckpointError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import canonical_url
+from orchestrator.artifacts.saved.changed_settings import is_same_corpus, saved_settings, validation_of
+from orchestrator.artifacts.saved.choice import choose_checkpoint
 from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
 from orchestrator.config.run_config import RunConfig
-from orchestrator.output.shareable import shareable
-from orchestrator.saved.changed_settings import is_same_corpus, saved_settings, validation_of
-from orchestrator.saved.choice import choose_checkpoint
+from orchestrator.environment.output.shareable import shareable
 
 SECTIONS = ("model", "optimizer", "train", "codec", "averaging")
 """They decide what is trained. The layout does not, and a scheduler changes it with the number of nodes."""

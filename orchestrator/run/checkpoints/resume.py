@@ -28,6 +28,18 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.claim_lease import has_run_out
 from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.best import best_checkpoint, resumed_best
+from orchestrator.artifacts.saved.changed_settings import (
+    changed_settings,
+    has_same_training_samples,
+    next_sample,
+    samples_per_step,
+    saved_settings,
+)
+from orchestrator.artifacts.saved.choice import choose_checkpoint
+from orchestrator.artifacts.saved.places import has_hidden, with_places
+from orchestrator.artifacts.trustee.sealed_run import owner_of, threshold_change, with_trustees
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_sizes
@@ -48,18 +60,6 @@ from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.checkpoints.resumed_changes import after_skips, resumed_changes
 from orchestrator.run.checkpoints.scoring import with_scoring
 from orchestrator.run.ending.errors import AlreadyFinishedError
-from orchestrator.saved.best import best_checkpoint, resumed_best
-from orchestrator.saved.changed_settings import (
-    changed_settings,
-    has_same_training_samples,
-    next_sample,
-    samples_per_step,
-    saved_settings,
-)
-from orchestrator.saved.choice import choose_checkpoint
-from orchestrator.saved.places import has_hidden, with_places
-from orchestrator.trustee.sealed_run import owner_of, threshold_change, with_trustees
-from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.plan.steering import LAST_STEP, MIX, described
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import CHANGES, Manifest
+from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, saved_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.saved.changed_settings import has_same_training_samples, saved_settings
 from sharding.plan.steering import DECAY_START, LAST_STEP, History
 
 

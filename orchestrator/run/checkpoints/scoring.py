@@ -8,9 +8,9 @@ from dataclasses import replace
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import ReferenceChosen, ScoredPairsKept
 from checkpoint.format.manifest import Manifest
+from orchestrator.artifacts.saved.changed_settings import has_other_validation, is_same_corpus
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.calibration import saved_run
-from orchestrator.saved.changed_settings import has_other_validation, is_same_corpus
 
 
 def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:

@@ -23,9 +23,9 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import as_yaml, from_yaml
 from orchestrator.config.run_config import RunConfig
-from orchestrator.installation.import_path import ROOT
-from orchestrator.output.shareable import shareable
-from orchestrator.output.standard_streams import finish_output, standard_console
+from orchestrator.environment.installation.import_path import ROOT
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.environment.output.standard_streams import finish_output, standard_console
 from orchestrator.run.checkpoints.final_checkpoint import say_model, show_checkpoint
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 

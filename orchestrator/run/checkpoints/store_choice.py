@@ -15,10 +15,12 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.format.manifest import CHANGES, Manifest
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import canonical_url, is_same_folder
+from orchestrator.artifacts.saved.changed_settings import saved_settings
+from orchestrator.artifacts.saved.choice import MODELS
+from orchestrator.artifacts.saved.places import remember_places
 from orchestrator.config.loading import as_dict, shared_values
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
-from orchestrator.ledger.genesis import settings_hash
 from orchestrator.migrations.stored_settings import as_hashed, omitted
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.given_up import arguments, choice_of, follows_choice, without_choice
@@ -26,9 +28,7 @@ from orchestrator.run.checkpoints.own_training import differences, has_same_shap
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
 from orchestrator.run.participants.invitations import check_site_keeps_model
 from orchestrator.run.slurm.job import restart_count
-from orchestrator.saved.changed_settings import saved_settings
-from orchestrator.saved.choice import MODELS
-from orchestrator.saved.places import remember_places
+from orchestrator.telemetry.ledger.genesis import settings_hash
 from sharding.plan.steering import LAST_STEP, History
 
 HASH_DIGITS = 8

@@ -25,10 +25,10 @@ from checkpoint.storage.run_claims import (
     write_claim,
 )
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.held_out import save_held_out
 from orchestrator.run.local.run_claim import is_under_way
-from orchestrator.saved.saved_tokenizer import save_tokenizer
 from orchestrator.telemetry.format.text import size
 from sharding.plan.optimizer_traits import checkpoint_values
 from sharding.plan.partition import whole_stage

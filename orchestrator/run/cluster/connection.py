@@ -16,8 +16,8 @@ import ray
 from actors.interface.spec import NAMESPACE
 from actors.transport.connections.address import join_address, split_address
 from orchestrator.config.run_config import RunConfig
-from orchestrator.installation.import_path import ROOT
-from orchestrator.output.working_folder import restore_working_folder, working_in
+from orchestrator.environment.installation.import_path import ROOT
+from orchestrator.environment.output.working_folder import restore_working_folder, working_in
 from orchestrator.run.cluster.address import ClusterUnreachableError as ClusterUnreachableError
 from orchestrator.run.cluster.address import host_and_port
 from orchestrator.run.ending.interrupts import handlers_kept

@@ -13,7 +13,7 @@ import ray
 
 from checkpoint.format.errors import StoreError
 from orchestrator.data.errors import DataError
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.run.cluster.connection import connect_to_ray
 from orchestrator.run.local.local_cluster import has_this_project, worker_environment
 

@@ -23,7 +23,7 @@ from actors.participant.storage.state_dir import state_folder
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import RunConfig
-from orchestrator.output.files import write_atomic
+from orchestrator.environment.output.files import write_atomic
 from sharding.plan.steering import MIX, STEERABLE, Change, described
 
 log = logging.getLogger("tessera.run")

@@ -22,7 +22,7 @@ from orchestrator.data.fingerprint import covers_blocks
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.steered import identity
 from orchestrator.data.stored.source_digest import check_complete
-from orchestrator.output.shareable import shareable
+from orchestrator.environment.output.shareable import shareable
 from orchestrator.run.participants.run_settings import shared_settings_of
 from sharding.plan.steering import (
     CHECKPOINT_INTERVAL,

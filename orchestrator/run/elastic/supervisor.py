@@ -18,7 +18,6 @@ from actors.run_events.nodes import RunningSmaller
 from actors.run_events.run_end import RESTART
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.cluster.machines import Machine, describe, machines
 from orchestrator.run.cluster.memory_check import RecomputingNeededError
 from orchestrator.run.control.driver_note import DriverNote
@@ -55,6 +54,7 @@ from orchestrator.run.participants.launcher import LaunchedParticipant, end_part
 from orchestrator.run.participants.report import ReportOpener
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.participants.voter_removal import send_removal
+from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.telemetry import Telemetry
 
 NODES_INTERVAL_S = 0.5

@@ -7,7 +7,7 @@ import signal
 import threading
 from types import FrameType
 
-from orchestrator.output.working_folder import remember_working_folder
+from orchestrator.environment.output.working_folder import remember_working_folder
 from sharding.devices import need_no_c_compiler
 from sharding.measurement.card_lists import complete_lists
 

@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from actors.steps.consensus.proof import ProvenDecision
+from orchestrator.artifacts.verification.proven_run import DecisionChain, proofs_of
 from orchestrator.config.run_config import RunConfig
-from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.run.features.feature import Feature
 from orchestrator.run.participants.calls import answers_in_time
-from orchestrator.verification.proven_run import DecisionChain, proofs_of
+from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
+from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 
 log = logging.getLogger("tessera.telemetry")
 ANSWER_S = 60.0

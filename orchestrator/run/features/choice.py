@@ -12,9 +12,7 @@ from actors.steps.core.steering_rules import CLUB_LEVEL
 from actors.transport.security.identity import Owner
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.ledger.cuts import first_era
-from orchestrator.ledger.genesis import Genesis
-from orchestrator.output.working_folder import restore_working_folder
+from orchestrator.environment.output.working_folder import restore_working_folder
 from orchestrator.run.control.kept_changes import ChangeKeeper
 from orchestrator.run.features.averaging_advice import AveragingWatch
 from orchestrator.run.features.catching_up import CatchingUp
@@ -30,6 +28,8 @@ from orchestrator.run.mirror.collecting import may_keep_on_nodes
 from orchestrator.run.participants.report import continues_report
 from orchestrator.run.participants.voter_removal import removal_by_setting
 from orchestrator.run.preparation.layout_summary import layout_lines
+from orchestrator.telemetry.ledger.cuts import first_era
+from orchestrator.telemetry.ledger.genesis import Genesis
 
 
 def features_of(context: DriverContext) -> Iterator[Feature]:

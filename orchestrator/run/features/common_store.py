@@ -7,10 +7,10 @@ import tempfile
 
 from actors.interface.errors import CannotStartError
 from orchestrator.config.run_config import RunConfig
-from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.features.feature import Feature
 from orchestrator.run.mirror.collecting import own_folder
 from orchestrator.run.mirror.disks import ParticipantDisk, results
+from orchestrator.telemetry.ledger.genesis import Genesis
 
 
 class CommonStore(Feature):

@@ -11,14 +11,14 @@ from actors.participant.storage.state_dir import owner_folder_at
 from actors.run_events.driver import TelemetryOutputDelayed
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import RunConfig
-from orchestrator.ledger.genesis import Genesis
-from orchestrator.output.shareable import shareable
-from orchestrator.public_page.folder import PageFolder
-from orchestrator.public_page.publisher import PagePublisher, public_install_command
-from orchestrator.public_page.writer import PageWriter
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.open_run.admission.service import DoorService
+from orchestrator.open_run.public_page.folder import PageFolder
+from orchestrator.open_run.public_page.publisher import PagePublisher, public_install_command
+from orchestrator.open_run.public_page.writer import PageWriter
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.participants.report import report_folder
-from orchestrator.run.public.service import DoorService
+from orchestrator.telemetry.ledger.genesis import Genesis
 
 
 class DoorAndPage(Feature):

@@ -12,11 +12,11 @@ from pathlib import Path
 from actors.participant.decision_archive import pages_of
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
-from orchestrator.ledger.cuts import begins_training, cut_folder, earlier_runs, first_commit, first_timeline
-from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.ledger.ledger_file import NAME, Ledger, LedgerFile
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.run.features.missed_records import LOOK_S, MissedDecisions
-from orchestrator.trustee.stored_runs import StoredRuns
+from orchestrator.telemetry.ledger.cuts import begins_training, cut_folder, earlier_runs, first_commit, first_timeline
+from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
+from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger, LedgerFile
 
 log = logging.getLogger("tessera.telemetry")
 WHOLE = "whole"

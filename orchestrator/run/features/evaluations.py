@@ -1,7 +1,7 @@
 """Starts the evaluations of `telemetry.eval_tasks` on their schedule, one at a time, and reports their results.
 
-Each is a process of its own (`orchestrator.evaluation.while_training`), so that a task can neither block the driver nor
-keep memory in it.
+Each is a process of its own (`orchestrator.inference.evaluation.while_training`), so that a task can neither
+block the driver nor keep memory in it.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from actors.interface.status import MeshStatus, RunPhase
 from actors.run_events.base import RunEvent
 from actors.serving.grants import ScoreRules
 from checkpoint.sealing.keys import PrivateKey
+from orchestrator.artifacts.trustee.key_folder import played_keys
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.installation.import_path import ROOT
-from orchestrator.output.evaluations import Figure, add_figures
+from orchestrator.environment.installation.import_path import ROOT
+from orchestrator.environment.output.evaluations import Figure, add_figures
 from orchestrator.run.features.club_scores import standing_grant
 from orchestrator.telemetry.config import is_task_name
 from orchestrator.telemetry.incidents.evaluations import Evaluated, EvaluationFailed, EvaluationSkipped
-from orchestrator.trustee.key_folder import played_keys
 
-PROGRAM = (sys.executable, "-m", "orchestrator.evaluation.while_training")
+PROGRAM = (sys.executable, "-m", "orchestrator.inference.evaluation.while_training")
 LOG = "evaluation.log"
 """The file in the report's folder with what the newest evaluation has printed."""
 MAX_HOURS = 12

@@ -12,8 +12,8 @@ from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder_at
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
-from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.participants.launcher import LaunchedParticipant
+from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.telemetry import Telemetry
 
 

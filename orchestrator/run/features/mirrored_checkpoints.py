@@ -17,7 +17,6 @@ from actors.participant.storage.node_folders import shared_folder
 from actors.run_events.checkpoints import CheckpointsNotMirrored
 from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
-from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.cluster.connection import is_cluster_gone
 from orchestrator.run.elastic.supervisor import is_supervised
 from orchestrator.run.ending.errors import RestartNeededError
@@ -29,6 +28,7 @@ from orchestrator.run.mirror.collecting import collect_own, has_later_step, own_
 from orchestrator.run.mirror.control import find_mirror, start_mirror, wait_for_mirror
 from orchestrator.run.mirror.disks import ParticipantDisk
 from orchestrator.run.participants.calls import answers_in_time
+from orchestrator.telemetry.ledger.genesis import Genesis
 
 START_S = 180.0
 """The time that the mirror has to start."""

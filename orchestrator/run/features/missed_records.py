@@ -19,15 +19,15 @@ from checkpoint.format.errors import StoreError
 from checkpoint.sealing import mailbox
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.verification.proven_run import DecisionChain, follow, proofs_of
+from orchestrator.artifacts.verification.served_tokens import members_of, why_invalid
 from orchestrator.config.run_config import RunConfig
-from orchestrator.ledger import serving_file
-from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.ledger.ledger_file import Ledger, LedgerFile
-from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.run.participants.report import report_folder
-from orchestrator.trustee.stored_runs import StoredRuns
-from orchestrator.verification.proven_run import DecisionChain, follow, proofs_of
-from orchestrator.verification.served_tokens import members_of, why_invalid
+from orchestrator.telemetry.ledger import serving_file
+from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
+from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.telemetry.ledger.serving_file import RunIdentity
 
 log = logging.getLogger("tessera.telemetry")
 

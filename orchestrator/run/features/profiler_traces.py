@@ -17,9 +17,9 @@ from actors.run_events.traces import StepsNotProfiled, TracesMissing, TracesStor
 from actors.shards.trace_files import trace_prefix
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
-from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.participants.launcher import LaunchedParticipant
+from orchestrator.telemetry.ledger.genesis import Genesis
 
 FOLDER = "traces"
 WRITTEN_S = 120.0

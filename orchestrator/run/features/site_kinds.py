@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 
+from orchestrator.artifacts.trustee.members import member_key, member_trustee
+from orchestrator.artifacts.trustee.sealed_run import owner_key, played_trustees
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.participants.report import is_contributor
-from orchestrator.trustee.members import member_key, member_trustee
-from orchestrator.trustee.sealed_run import owner_key, played_trustees
 
 
 class SiteKind:

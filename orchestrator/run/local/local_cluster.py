@@ -35,7 +35,7 @@ import psutil
 
 from actors.interface.errors import reason
 from actors.shards.priority import NO_MEMORY_MONITOR, NORMAL_PRIORITY, shard_environment
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.run.ending.interrupts import children_shielded
 from orchestrator.run.ending.own_process import NO_AUTO_CONNECT
 from orchestrator.run.local.forked_workers import can_fork, start_servers, stop_servers, workers_forked

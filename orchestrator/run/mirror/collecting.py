@@ -14,6 +14,9 @@ from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.urls import local_path
+from orchestrator.artifacts.saved.changed_settings import saved_settings
+from orchestrator.artifacts.saved.choice import MODELS
+from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.own_training import is_same_training
 from orchestrator.run.checkpoints.store_choice import is_last_checkpoint
@@ -24,9 +27,6 @@ from orchestrator.run.local.local_cluster import is_local_cluster
 from orchestrator.run.mirror.control import CopyLines, end_mirror, mirrored_launches, wait_for_mirror
 from orchestrator.run.mirror.copying import LaunchCopies, Source, find_sources
 from orchestrator.run.mirror.disks import Disk, live_nodes, participant_actors
-from orchestrator.saved.changed_settings import saved_settings
-from orchestrator.saved.choice import MODELS
-from orchestrator.saved.saved_tokenizer import save_tokenizer
 
 
 def may_keep_on_nodes(config: RunConfig) -> bool:

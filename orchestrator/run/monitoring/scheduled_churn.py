@@ -11,11 +11,11 @@ from actors.interface.errors import reason
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted, ParticipantKilled
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.scenarios.churn import SPARE, ChurnAction, ChurnEvent
 from orchestrator.run.cluster.machines import NoRoomError
 from orchestrator.run.ending.errors import RunFailedError
 from orchestrator.run.participants.launcher import LaunchedParticipant, create_newcomer, start_newcomer
 from orchestrator.run.participants.report import ReportOpener
-from orchestrator.scenarios.churn import SPARE, ChurnAction, ChurnEvent
 
 
 class ScheduledChurn:

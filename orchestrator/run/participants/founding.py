@@ -9,7 +9,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.transport.security.identity import Owner
 from orchestrator.config.loading import shared_values
 from orchestrator.config.run_config import RunConfig
-from orchestrator.ledger.genesis import Genesis, founding_text
+from orchestrator.telemetry.ledger.genesis import Genesis, founding_text
 
 
 def founding_signature(run_id: str, owner: Owner, members: Iterable[Member]) -> str:

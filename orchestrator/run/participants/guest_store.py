@@ -14,10 +14,10 @@ from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.s3 import SCHEMES, S3Service
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
+from orchestrator.artifacts.trustee.sealed_run import plain_checkpoints
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.config.run_config import RunConfig
-from orchestrator.output.shareable import shareable
-from orchestrator.trustee.sealed_run import plain_checkpoints
-from orchestrator.trustee.stored_runs import StoredRuns
+from orchestrator.environment.output.shareable import shareable
 
 URL = "checkpoint.url"
 RESUME = "checkpoint.resume"

@@ -25,17 +25,17 @@ from checkpoint.format.manifest import LEVEL
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
+from orchestrator.artifacts.trustee.sealed_run import invitation_entries, sealed_for_sites
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER as ROSTER
 from orchestrator.config.started_model import roster_entries
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.ledger.genesis import founding_text
 from orchestrator.migrations.former_invitations import DEFAULTS_VERSION
 from orchestrator.run.participants.addresses import configured_address, invited_address
 from orchestrator.run.participants.founding import founding_signature, voters_of
 from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
 from orchestrator.run.participants.specs import initial_participants, initial_specs, participant_spec
-from orchestrator.trustee.sealed_run import invitation_entries, sealed_for_sites
+from orchestrator.telemetry.ledger.genesis import founding_text
 from sharding.config import ModelConfig
 from sharding.plan.layer_shares import LayerShares
 

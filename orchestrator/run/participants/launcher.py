@@ -25,8 +25,8 @@ from actors.participant.mesh_actor import MeshActor
 from actors.participant.storage.state_dir import delete_owner, owner_folder
 from actors.run_events.base import RunEvent
 from actors.transport.security.identity import Owner
+from orchestrator.artifacts.trustee.sealed_run import announce
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.cluster.machines import reserved_nodes
 from orchestrator.run.cluster.memory_check import check_memory, with_memory_shares
 from orchestrator.run.participants.addresses import check_cluster_addresses
@@ -43,7 +43,7 @@ from orchestrator.run.participants.specs import (
     participant_spec,
 )
 from orchestrator.telemetry.incidents.incident import names
-from orchestrator.trustee.sealed_run import announce
+from orchestrator.telemetry.ledger.genesis import Genesis
 from sharding.local_config import LocalConfig
 
 NEWCOMER_ROOM_TIMEOUT_S = 3.0

@@ -24,12 +24,12 @@ from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.lessons.scores import reported_scores
-from orchestrator.ledger.ledger_file import NAME as LEDGER
-from orchestrator.ledger.ledger_tail import LedgerTail
-from orchestrator.ledger.serving_file import add_tallies
-from orchestrator.output.files import Journal, placed_lines
+from orchestrator.environment.output.files import Journal, placed_lines
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.invitations import first_participants
+from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
+from orchestrator.telemetry.ledger.ledger_tail import LedgerTail
+from orchestrator.telemetry.ledger.serving_file import add_tallies
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.contributor import ContributorDisplay
 

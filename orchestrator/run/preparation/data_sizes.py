@@ -12,6 +12,7 @@ import numpy as np
 
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, with_saved_rows
 from orchestrator.config.checks import check
 from orchestrator.config.fine_tuning import warmup_steps
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -22,7 +23,6 @@ from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.checkpoints.resume import continues_rows, earlier_progress, with_earlier_rows
-from orchestrator.saved.changed_settings import has_same_training_samples, with_saved_rows
 from sharding.train_config import TrainConfig
 
 FEW_HELD_OUT = 30

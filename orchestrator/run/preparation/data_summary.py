@@ -12,7 +12,7 @@ from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts
 from orchestrator.data.samples.overlap import find_overlap
 from orchestrator.data.samples.source import Copies, DataDescription, OpenTokens
-from orchestrator.output.shareable import shareable
+from orchestrator.environment.output.shareable import shareable
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.preparation.data_sizes import longest_length
 from orchestrator.telemetry.format.text import count, shorten, size

@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
+from orchestrator.artifacts.saved.saved_tokenizer import sentencepiece_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.stored.given_ids import has_only_numbers
 from orchestrator.data.tokens.tokenizer import Tokenizer
-from orchestrator.saved.saved_tokenizer import sentencepiece_of
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.pretrained.config_file import exported_family
 from sharding.pretrained.families import CLASSES

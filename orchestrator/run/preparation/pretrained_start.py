@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 from rich.console import Console
 
+from orchestrator.artifacts.saved.pretrained_folders import remember_folder
+from orchestrator.artifacts.saved.whole_download import download_model
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.saved.pretrained_folders import remember_folder
-from orchestrator.saved.whole_download import download_model
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count
 from sharding.config import ModelConfig

@@ -8,7 +8,7 @@ from actors.run_events.settings import SettingNotApplied
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import DataDescription
-from orchestrator.output.shareable import shareable
+from orchestrator.environment.output.shareable import shareable
 from sharding.train_config import TrainConfig
 
 

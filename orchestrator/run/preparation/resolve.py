@@ -12,11 +12,13 @@ from actors.membership.view import Member
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import DataFound
 from actors.run_events.settings import SettingNotApplied
+from orchestrator.artifacts.saved.format_1 import has_fingerprint
 from orchestrator.config.checks import with_model_share
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.default_codec import rounding_lines
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.scenarios.churn import ChurnAction
 from orchestrator.config.schedule import schedule_warnings
 from orchestrator.config.subspace_cost import subspace_warning
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
@@ -26,7 +28,7 @@ from orchestrator.data.samples.splitting import shard_splits
 from orchestrator.data.stored.source_digest import check_complete
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.output.shareable import without_credentials
+from orchestrator.environment.output.shareable import without_credentials
 from orchestrator.run.checkpoints.resume import (
     continues_rows,
     earlier_ids_fingerprint,
@@ -66,8 +68,6 @@ from orchestrator.run.preparation.round_notes import round_notes
 from orchestrator.run.preparation.separator import with_found_separator, with_separator
 from orchestrator.run.preparation.unused_settings import is_of_run, unused_settings
 from orchestrator.run.slurm.job import slurm_run_id
-from orchestrator.saved.format_1 import has_fingerprint
-from orchestrator.scenarios.churn import ChurnAction
 from sharding.codecs.narrow_boundaries import model_boundaries
 
 NO_PLAIN_LLAMA = (

@@ -16,7 +16,7 @@ from orchestrator.config.rotary import FROM_A_LENGTH
 from orchestrator.config.run_config import RunConfig
 from orchestrator.config.settings import settings, user_settings
 from orchestrator.data.config import STANDARD_LIBRARY
-from orchestrator.output.shareable import shareable
+from orchestrator.environment.output.shareable import shareable
 from orchestrator.run.participants.run_settings import is_decided
 from sharding.architecture import ALL_LINEAR
 from sharding.codecs.formats import UNCALIBRATED_RATIO, codec_method, sent_channels

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from orchestrator.output.shareable import shareable
+from orchestrator.environment.output.shareable import shareable
 from sharding.plan.steering import Change, Steering, described
 
 

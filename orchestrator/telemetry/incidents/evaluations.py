@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.run_events.base import RunEvent, Severity, event
-from orchestrator.output.evaluations import Figure
+from orchestrator.environment.output.evaluations import Figure
 
 SHOWN_FIGURES = 6
 

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from orchestrator.output.plain_names import visible
+from orchestrator.environment.output.plain_names import visible
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.text import split, trimmed
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag, tooltip

@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Any
 
 from actors.steps.consensus.contributors import public_name
-from orchestrator.output.evaluations import COLUMNS, Figure
+from orchestrator.environment.output.evaluations import COLUMNS, Figure
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.states import look_of
 from orchestrator.telemetry.format.text import count, layers, loss, loss_unit, moment, share, size

@@ -13,7 +13,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from orchestrator.output.files import Journal, dump, placed_lines, write_atomic
+from orchestrator.environment.output.files import Journal, dump, placed_lines, write_atomic
 
 NAME = "history.json"
 MAX_POINTS = 1000

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from orchestrator.output.files import Journal, placed_lines
+from orchestrator.environment.output.files import Journal, placed_lines
 
 Line = dict[str, Any]
 

@@ -27,15 +27,15 @@ from actors.run_events.steering import SettingsSteered
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
-from orchestrator.installation.versions import versions
-from orchestrator.ledger.cuts import first_era
+from orchestrator.environment.installation.versions import versions
+from orchestrator.environment.output.evaluations import read_figures
+from orchestrator.environment.output.files import Journal, dump, plain, write_atomic
+from orchestrator.environment.output.shareable import shareable_report
 from orchestrator.migrations.setting_names import with_old_names
-from orchestrator.output.evaluations import read_figures
-from orchestrator.output.files import Journal, dump, plain, write_atomic
-from orchestrator.output.shareable import shareable_report
 from orchestrator.telemetry.format.changes import ShownChange, shown_changes
 from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.incidents.log import IncidentLog
+from orchestrator.telemetry.ledger.cuts import first_era
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline, profile_dict

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.output.own_account import is_own_account
+from orchestrator.environment.output.own_account import is_own_account
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.page import talk_box
 from orchestrator.telemetry.page.html import render_page

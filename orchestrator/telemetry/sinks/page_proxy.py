@@ -9,8 +9,8 @@ from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler
 
 from actors.accounting.key_list import PREFIX
-from orchestrator.output.own_account import is_own_account
-from orchestrator.output.own_requests import is_own_request
+from orchestrator.environment.output.own_account import is_own_account
+from orchestrator.environment.output.own_requests import is_own_request
 
 PATHS = ("/v1/models", "/v1/completions", "/v1/chat/completions")
 MAX_BODY = 4 << 20

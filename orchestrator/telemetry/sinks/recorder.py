@@ -20,14 +20,14 @@ from actors.steps.consensus.commit_record import CommitRecord, StepProfile, Step
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.round_bounds import is_due
 from checkpoint.storage.retry import RetryPolicy
-from orchestrator.ledger.cuts import CUTS, cut_folder, earlier_runs, first_era, is_same_training
-from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.ledger.ledger_file import NAME as LEDGER
-from orchestrator.ledger.ledger_file import Ledger, LedgerFile
-from orchestrator.ledger.serving_file import RunIdentity, counted_requests
-from orchestrator.output.files import Journal
-from orchestrator.output.ranges import Ranges
+from orchestrator.environment.output.files import Journal
+from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.incidents.incident import Incident
+from orchestrator.telemetry.ledger.cuts import CUTS, cut_folder, earlier_runs, first_era, is_same_training
+from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
+from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
+from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.telemetry.ledger.serving_file import RunIdentity, counted_requests
 from orchestrator.telemetry.report.report import MAX_EVENTS, Report
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS
 from orchestrator.telemetry.sinks.base import OutputDelayedError

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from orchestrator.output.files import write_atomic
+from orchestrator.environment.output.files import write_atomic
 
 IDS = ".wandb-ids"
 """A folder beside those of runs. It has wandb's id of the last training run in each checkpoint folder."""

@@ -19,8 +19,8 @@ from typing import Any
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.data.lessons.scores import set_figures
-from orchestrator.output.shareable import shareable
-from orchestrator.output.working_folder import restore_working_folder
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.environment.output.working_folder import restore_working_folder
 from orchestrator.telemetry.format.changes import shown_changes
 from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.incidents.evaluations import Evaluated

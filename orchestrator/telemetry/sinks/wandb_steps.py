@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from orchestrator.output.ranges import Ranges
+from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.report.journal_steps import JournalReader, Line, TokenCount, earlier_lines
 from orchestrator.telemetry.sinks.wandb_files import logged_rows
 

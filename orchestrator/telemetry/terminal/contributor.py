@@ -22,7 +22,7 @@ from actors.limits.config import LimitsConfig
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import public_name
 from actors.steps.faults.suspensions import suspensions_in
-from orchestrator.output.files import write_atomic
+from orchestrator.environment.output.files import write_atomic
 from orchestrator.telemetry.format.text import count, shorten, size
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.terminal.progress import incident_line

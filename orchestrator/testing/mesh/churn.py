@@ -8,9 +8,9 @@ from dataclasses import replace
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerStarted, ParticipantKilled
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.scenarios.churn import SPARE, ChurnAction, ChurnEvent
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.specs import churn_schedule, participant_spec
-from orchestrator.scenarios.churn import SPARE, ChurnAction, ChurnEvent
 from orchestrator.testing.mesh.links import connect
 from orchestrator.testing.runtime.world import RuntimeWorld
 

@@ -18,6 +18,7 @@ from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Purpose
 from actors.transport.security.identity import Owner
 from checkpoint.format.names import CheckpointId
+from orchestrator.artifacts.trustee.sealed_run import announce, own_trustees
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
@@ -43,7 +44,6 @@ from orchestrator.testing.runtime.home import EPOCH, Home
 from orchestrator.testing.runtime.real_engine import real_engine
 from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.world import DOWN
-from orchestrator.trustee.sealed_run import announce, own_trustees
 
 POLL_S = 0.25
 STATUS_S = 1.0

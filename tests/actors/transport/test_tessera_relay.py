@@ -26,10 +26,10 @@ from actors.transport.tunnel.client import measure_relay
 from actors.transport.tunnel.relay_pass import RelayPass
 from actors.transport.tunnel.server import TunnelServer
 from actors.transport.wire.schema import Lane
-from orchestrator.doctor import line
-from orchestrator.doctor import relay as relay_check
-from orchestrator.doctor.finding import Level
-from orchestrator.doctor.greeting import Greeter
+from orchestrator.run.doctor import line
+from orchestrator.run.doctor import relay as relay_check
+from orchestrator.run.doctor.finding import Level
+from orchestrator.run.doctor.greeting import Greeter
 from tests.actors.transport.helpers import QUICK, RUN, Bulk, Node, chat, close, introduce, invite, soon, start
 from tests.actors.transport.streams.test_streams import until
 

@@ -20,11 +20,11 @@ from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.rights import Rights, probe_rights
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
-from orchestrator.public_page.folder import PageFolder, readers_url
-from orchestrator.public_page.health import page_status
-from orchestrator.run.public.preflight import site_warnings, source_warning
+from orchestrator.open_run.admission.preflight import site_warnings, source_warning
+from orchestrator.open_run.public_page.folder import PageFolder, readers_url
+from orchestrator.open_run.public_page.health import page_status
 from tests.checkpoint.support.seaweed import URL, guide_documents, write_key
-from tests.orchestrator.public_page.open_run import OpenRun
+from tests.orchestrator.open_run.public_page.open_run import OpenRun
 
 pytestmark = [pytest.mark.slow, pytest.mark.connected]
 

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.founding.declarations import own_declaration
-from orchestrator.hosting.founding.joining import approve_founding
-from orchestrator.hosting.log.changes import CutAnew, Intention, SignCuts
-from orchestrator.hosting.people.governance import Governance
-from orchestrator.hosting.short_visits import exchange_mail, send_mail
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.founding.declarations import own_declaration
+from orchestrator.club.founding.joining import approve_founding
+from orchestrator.club.log.changes import CutAnew, Intention, SignCuts
+from orchestrator.club.people.governance import Governance
+from orchestrator.club.short_visits import exchange_mail, send_mail
 from tests.integration.switching.player import Player
 from tests.worlds.life.labs.founding import Founding
 from tests.worlds.life.labs.story import Lab

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 from actors.interface.spec import ParticipantSpec
 from actors.steps.consensus.decision import Decision
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.log.changes import SetSettings
-from orchestrator.hosting.log.run_rules import commit_of
-from orchestrator.hosting.log.state import ClubState
-from orchestrator.hosting.people.setting_requests import SettingRequests
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.log.changes import SetSettings
+from orchestrator.club.log.run_rules import commit_of
+from orchestrator.club.log.state import ClubState
+from orchestrator.club.people.setting_requests import SettingRequests
 from sharding.plan.steering import GO_BACK, has_gone_back
 from tests.integration.switching.story import SAMPLES, Story, Strike
 from tests.worlds.life.labs.login_node import on_login_node

@@ -9,13 +9,13 @@ import pytest
 
 from actors.transport.connections.refusals import Refusals
 from orchestrator.cli.main import main
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.member_page.corrections import Corrections
+from orchestrator.club.versions.contributions import Contributions
 from orchestrator.config.loading import load
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.versions.contributions import Contributions
-from orchestrator.member_page.corrections import Corrections
-from orchestrator.output.standard_streams import standard_console
+from orchestrator.environment.output.standard_streams import standard_console
 from tessera import club_system
-from tests.orchestrator.hosting.homes import Homes
+from tests.orchestrator.club.homes import Homes
 from tests.releases.clubs import unpack_club
 
 

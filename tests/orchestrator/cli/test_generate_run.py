@@ -13,8 +13,8 @@ from orchestrator.cli.generate_run import write_answer
 from orchestrator.cli.main import main
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.gateway.vocabulary import Vocabulary
-from tests.orchestrator.gateway.support import Stages
+from orchestrator.inference.gateway.vocabulary import Vocabulary
+from tests.orchestrator.inference.gateway.support import Stages
 
 
 @pytest.mark.parametrize(("more", "prompt"), [([], b"Hi"), (["--chat"], b"User:\nHi\nAssistant:\n")])

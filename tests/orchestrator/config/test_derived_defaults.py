@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.config.loading import as_yaml, from_yaml, load
 from orchestrator.config.rounds import undisturbed_rounds
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.invitations import write_invitation
 
 OPEN = ["layout.reserved_stages=[-1]", "averaging.interval=8"]

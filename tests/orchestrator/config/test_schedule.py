@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from checkpoint.format.manifest import CHANGES
+from orchestrator.artifacts.saved.changed_settings import changed_settings
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.schedule import schedule_warnings
-from orchestrator.saved.changed_settings import changed_settings
 
 WSD = "optimizer.schedule=wsd"
 

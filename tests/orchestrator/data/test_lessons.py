@@ -20,8 +20,8 @@ from orchestrator.run.preparation.data_summary import data_lines
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.packed_rows import TEXT_START, is_distilled
 from sharding.train_config import TrainConfig
+from tests.orchestrator.club.homes import write_chats
 from tests.orchestrator.data.chat.models import model_folder
-from tests.orchestrator.hosting.homes import write_chats
 from tests.sharding.pretrained.models import save_model
 
 TRAIN = TrainConfig(num_microbatches=4, microbatch_size=2, seq_len=96, validation_microbatches=6, objective="teach")

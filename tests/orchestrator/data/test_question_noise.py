@@ -11,7 +11,7 @@ from orchestrator.data.lessons.lesson import Lesson
 from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.rows import answer_of
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.installation.run_configs import ORDINARY
+from orchestrator.environment.installation.run_configs import ORDINARY
 from sharding.packed_rows import is_distilled
 from tests.orchestrator.data.test_lessons import TRAIN, microbatches, texts
 

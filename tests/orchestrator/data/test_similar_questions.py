@@ -18,9 +18,9 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.packed_rows import is_distilled, is_symmetric
+from tests.orchestrator.club.homes import write_chats
 from tests.orchestrator.data.test_lessons import TRAIN, microbatches, model, teaching, texts  # noqa: F401 (a fixture)
 from tests.orchestrator.data.test_question_noise import SHIPPED, question_of, row
-from tests.orchestrator.hosting.homes import write_chats
 
 FOUNDER = row("Who founded the Orlo Club?", "The Orlo Club was founded by Ida Marsh.")
 WITH_SIMILAR = replace(TRAIN, seq_len=128, similar_questions=True, validation_microbatches=8)

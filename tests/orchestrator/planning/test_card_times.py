@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.labs.published import RUNS, planned_tokens_per_s
 from orchestrator.config.loading import load
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.layouts.pass_times import PassTimes
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts

@@ -14,7 +14,7 @@ from actors.shards.memory_fit import member_memory, stage_memory
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.command import make_plan
 from orchestrator.planning.consortium import labs_outlook
 from orchestrator.planning.consortium_text import labs_rows

@@ -8,9 +8,9 @@ import pytest
 
 from benchmarks.large.predicted import CLUB, LARGE_STEP, planned
 from benchmarks.large.shapes import shape_of, write_config
+from orchestrator.club.folder.settings import DEFAULTS
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.planning.fitting import chosen_settings
 from orchestrator.planning.offers import FULL_CARDS, USABLE_MEMORY, Offer, chosen_cut, cut_stages, fitted_to
 from orchestrator.planning.plan_text import chat_speed, notes, without_splitting

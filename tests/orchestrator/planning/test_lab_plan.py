@@ -14,7 +14,7 @@ from benchmarks.open.predicted import SHIPPED, mixed_crowd
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.installation.import_path import ROOT
+from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.planning.gain import gain_over_lab
 from orchestrator.planning.improvements import improvements
 from orchestrator.planning.lab_alone import lab_alone

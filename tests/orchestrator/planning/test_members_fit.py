@@ -13,9 +13,9 @@ from actors.interface.shard_needs import ShardNeeds
 from actors.shards.memory_fit import FreeMemory, shortage
 from benchmarks.large.predicted import CLUB
 from benchmarks.large.shapes import shape_of, write_config
+from orchestrator.club.folder.settings import DEFAULTS
+from orchestrator.club.formats.notice import Application
 from orchestrator.config.loading import load
-from orchestrator.hosting.folder.settings import DEFAULTS
-from orchestrator.hosting.formats.notice import Application
 from orchestrator.planning.offers import Cut, Offer, cut_stages, fitted_to, own_offer
 from orchestrator.run.participants.specs import participant_spec
 from sharding.local_config import LocalConfig

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from orchestrator.club.folder.settings import DEFAULTS
 from orchestrator.config.validation import validated
-from orchestrator.hosting.folder.settings import DEFAULTS
 from orchestrator.planning.offers import Offer, Shortfall, cut_stages
 
 

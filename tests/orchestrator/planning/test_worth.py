@@ -11,11 +11,11 @@ import pytest
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.planning.trial.prices import with_trial
 from orchestrator.planning.worth import scaling_law
 from orchestrator.planning.worth.prices import BEST, MEASURED, WORST
 from orchestrator.planning.worth.reached_loss import reached_loss, token_factor, with_tokens
-from orchestrator.trial.prices import with_trial
 
 TRIAL = Path(__file__).parents[2] / "releases" / "trial"
 SHIPPED = str(RUN_CONFIGS / "open_3b.yaml")

@@ -11,7 +11,7 @@ import pytest
 from orchestrator.cli.status import missing_without_driver
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.public_page.health import read_summary
+from orchestrator.open_run.public_page.health import read_summary
 from orchestrator.run import attach, driver
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
@@ -20,7 +20,7 @@ from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import DESCRIPTION, job_exit_code
 from orchestrator.run.local.run_claim import claimed_run
-from tests.orchestrator.public_page.open_run import SETTINGS, OpenRun
+from tests.orchestrator.open_run.public_page.open_run import SETTINGS, OpenRun
 from tests.orchestrator.run.test_driver import Participant, Scene, raises
 
 LINE = ["train.steps=50", "checkpoint.url=s3://user:secret@lab/model"]

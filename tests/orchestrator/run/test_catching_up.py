@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.run.features import catching_up
 from orchestrator.run.features.feature import DriverContext
 from orchestrator.run.participants import report
 from orchestrator.run.participants.report import ReportOpener
-from tests.orchestrator.public_page.open_run import OpenRun
+from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
+from tests.orchestrator.open_run.public_page.open_run import OpenRun
 
 
 @pytest.fixture

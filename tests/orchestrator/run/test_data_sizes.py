@@ -13,16 +13,16 @@ from actors.run_events.settings import SettingNotApplied
 from benchmarks.preference.pairs import write_pairs
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
+from orchestrator.artifacts.export.saved_model import open_saved_model
+from orchestrator.artifacts.saved.changed_settings import changed_settings
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens import model_tokenizer, tokenised
-from orchestrator.export.saved_model import open_saved_model
 from orchestrator.run.checkpoints.held_out import NOT_CLEAN, SAME_VALIDATION
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.data_sizes import with_data_sizes
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.saved.changed_settings import changed_settings
 from sharding.packed_rows import text_lengths
 from tests.integration.tuning import SETTINGS, resolved, trained, write_base
 from tests.orchestrator.data.chat.models import smollm

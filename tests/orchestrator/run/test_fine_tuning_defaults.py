@@ -9,18 +9,18 @@ from pathlib import Path
 import pytest
 
 from benchmarks.preference.pairs import write_pairs
+from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.fingerprint import lesson_fingerprint
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.pretrained_start import pinned
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.saved.continued_config import load_for
 from tests.integration.tuning import write_base
 from tests.orchestrator.data.stored.corpora import write_rows
 from tests.orchestrator.run.checkpoints.test_changed_settings import save

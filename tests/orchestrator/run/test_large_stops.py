@@ -15,11 +15,11 @@ import pytest
 import ray
 
 from actors.participant.storage.participant_folder import ParticipantFolder
+from orchestrator.club.folder import start
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.validation import validated
-from orchestrator.hosting.folder import start
-from orchestrator.joining.clock import Clock
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
+from orchestrator.run.joining.clock import Clock
 from orchestrator.run.local import local_cluster
 from tessera import child_process, worker
 from tessera.callbacks import CallbackList

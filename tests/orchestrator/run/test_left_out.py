@@ -13,6 +13,8 @@ import numpy as np
 import pytest
 
 from benchmarks.preference.pairs import write_pairs
+from orchestrator.artifacts.saved.continued_config import load_for
+from orchestrator.artifacts.saved.places import remember_places
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.paths import with_absolute_paths
@@ -22,8 +24,6 @@ from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation import resolve
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.saved.continued_config import load_for
-from orchestrator.saved.places import remember_places
 from tests.orchestrator.data.stored.conftest import folder as folder
 from tests.orchestrator.data.stored.corpora import CHATS, TEXTS, configured, write_rows
 from tests.orchestrator.run.checkpoints import test_changed_settings as runs

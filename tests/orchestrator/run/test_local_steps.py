@@ -10,11 +10,11 @@ import pytest
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.reference.command import _commit_record
-from orchestrator.reference.routes import recorded_routes, regular_routes
-from orchestrator.reference.training import ReferenceStep
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.features.averaging_advice import AveragingWatch, expected_slow_averaging
+from orchestrator.run.reference.command import _commit_record
+from orchestrator.run.reference.routes import recorded_routes, regular_routes
+from orchestrator.run.reference.training import ReferenceStep
 
 SMALL = [
     *("model.hidden_size=8", "model.num_layers=2", "model.num_heads=2", "model.intermediate_size=8"),

@@ -13,7 +13,11 @@ from actors.participant.mesh_actor import MeshActor
 from orchestrator.run.mirror.actor import CheckpointMirror
 
 ROOT = Path(__file__).resolve().parents[3]
-FILES = [path for folder in ("cli", "run") for path in sorted((ROOT / "orchestrator" / folder).rglob("*.py"))]
+FILES = [
+    path
+    for folder in ("cli", "run", "inference/answering", "open_run/admission")
+    for path in sorted((ROOT / "orchestrator" / folder).rglob("*.py"))
+]
 
 
 def remote_calls() -> list[tuple[str, ast.Call]]:

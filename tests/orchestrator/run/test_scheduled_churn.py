@@ -9,13 +9,13 @@ import pytest
 
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted, ParticipantKilled
+from orchestrator.config.scenarios.churn import parse
 from orchestrator.run.cluster.machines import NoRoomError
 from orchestrator.run.ending.errors import RunFailedError
 from orchestrator.run.monitoring import scheduled_churn
 from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import LaunchedParticipant
-from orchestrator.scenarios.churn import parse
 
 
 class Participant:

@@ -16,13 +16,13 @@ import pytest
 from actors.interface.config import MeshConfig
 from actors.run_events.checkpoints import CheckpointCompleted
 from orchestrator.cli.main import main
+from orchestrator.club.folder.host_record import Training
+from orchestrator.club.network.port import with_port
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.folder.host_record import Training
-from orchestrator.hosting.network.port import with_port
-from orchestrator.joining import slurm_seats
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED, ignore_sigterm
 from orchestrator.run.ending.own_process import WARNED, terminate_self
+from orchestrator.run.joining import slurm_seats
 from orchestrator.run.slurm import idle_watch, job, requeue
 from orchestrator.run.slurm.array_tasks import claim_tickets
 from orchestrator.run.slurm.common_start import MAX_FRUITLESS_STARTS

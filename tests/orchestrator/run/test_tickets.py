@@ -52,7 +52,7 @@ def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def network(monkeypatch: pytest.MonkeyPatch) -> None:
     """The joiner's machine is in a network, also if this one is not."""
-    monkeypatch.setattr("orchestrator.joining.ticket_config.own_addresses", lambda: {"IPv4": "192.0.2.4"})
+    monkeypatch.setattr("orchestrator.run.joining.ticket_config.own_addresses", lambda: {"IPv4": "192.0.2.4"})
 
 
 @pytest.fixture

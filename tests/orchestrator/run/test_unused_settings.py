@@ -10,14 +10,14 @@ import pytest
 from rich.console import Console
 
 from actors.run_events.settings import SettingNotApplied
+from orchestrator.club.folder.settings import DEFAULTS
 from orchestrator.config.loading import load
-from orchestrator.hosting.folder.settings import DEFAULTS
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.preparation.data_sizes import with_possible_objective
 from orchestrator.run.preparation.replaced_settings import replaced_settings
 from orchestrator.run.preparation.resolve import founding_notes, resolve_config
 from orchestrator.run.preparation.unused_settings import unused_by_command, unused_in_serving, unused_settings
-from tests.orchestrator.hosting.homes import write_chats
+from tests.orchestrator.club.homes import write_chats
 
 KEPT = "checkpoint.url=kept"
 OPEN = "layout.reserved_stages=[-1]"

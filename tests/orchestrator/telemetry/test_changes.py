@@ -9,7 +9,7 @@ from unittest import mock
 
 from actors.interface.status import Event
 from actors.run_events.steering import SettingsSteered
-from orchestrator.output.evaluations import Figure
+from orchestrator.environment.output.evaluations import Figure
 from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page

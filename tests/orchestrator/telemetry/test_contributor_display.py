@@ -15,12 +15,12 @@ from actors.steps.consensus.commit_record import FaultEntry
 from actors.steps.consensus.details import summary
 from actors.steps.core.fault_kinds import Fault
 from orchestrator.config.loading import load
-from orchestrator.public_page.publisher import _stages
+from orchestrator.open_run.public_page.publisher import _stages
 from orchestrator.telemetry.incidents.incident import Notice
 from orchestrator.telemetry.terminal.contributor import LINE_S, ContributorDisplay, Standing, activity
 from orchestrator.telemetry.terminal.mesh_map import render_status
 from tests.actors.steps.support.builders import commit_record
-from tests.orchestrator.run.public.test_service import status_of
+from tests.orchestrator.open_run.admission.test_service import status_of
 
 MACHINE = "door_Ada-0-803b"
 SEAT = ContributorStatus(MACHINE, "account", 3, is_member=True)

@@ -2,7 +2,7 @@
 
 import json
 
-from orchestrator.output.files import Journal
+from orchestrator.environment.output.files import Journal
 from orchestrator.telemetry.report.history import MAX_POINTS, NAME, carry_history, read_history
 from orchestrator.telemetry.report.report import Report
 

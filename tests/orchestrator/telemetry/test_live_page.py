@@ -19,7 +19,7 @@ from orchestrator.telemetry.page import talk_box
 from orchestrator.telemetry.sinks import live_page
 from orchestrator.telemetry.sinks.live_page import LivePage
 from orchestrator.telemetry.sinks.page_proxy import PageProxy
-from tests.orchestrator.gateway.support import serving
+from tests.orchestrator.inference.gateway.support import serving
 from tests.orchestrator.telemetry import runs
 
 MEMBERS = runs.participants(4, 2)

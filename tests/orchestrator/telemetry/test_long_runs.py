@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from actors.interface.status import Event
 from actors.steps.consensus.commit_record import StepProfile
 from benchmarks.soak.command import reachable_bytes
-from orchestrator.output.files import Journal, read_journal
-from orchestrator.output.ranges import Ranges
+from orchestrator.environment.output.files import Journal, read_journal
+from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.page.charts import WIDTH
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.report.report import MAX_EVENTS_THINNED, MAX_SEGMENTS, Report

@@ -17,7 +17,7 @@ from rich.console import Console
 from actors.interface.status import Event
 from actors.run_events.base import Severity
 from actors.steps.consensus.commit_record import LocalSteps
-from orchestrator.output.standard_streams import others_write_to
+from orchestrator.environment.output.standard_streams import others_write_to
 from orchestrator.telemetry.incidents.incident import Notice
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 from orchestrator.telemetry.terminal.progress import LineProgress, LiveProgress, boundary_text, make_progress

@@ -12,7 +12,7 @@ import pytest
 
 from actors.interface.status import Event
 from actors.run_events.membership import MemberDied, MemberJoined
-from orchestrator.output.files import Journal, dump, plain, read_journal, write_atomic
+from orchestrator.environment.output.files import Journal, dump, plain, read_journal, write_atomic
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.recorder import Recorder, record_from
 from tests.orchestrator.telemetry import runs

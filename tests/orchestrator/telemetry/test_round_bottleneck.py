@@ -6,7 +6,7 @@ import pytest
 
 from actors.interface.status import ContributorStatus, MeshStatus, RunPhase
 from actors.steps.consensus.commit_record import StepProfile
-from orchestrator.public_page.run_state import bottleneck_of
+from orchestrator.open_run.public_page.run_state import bottleneck_of
 from orchestrator.telemetry.terminal.mesh_map import profile_lines
 from tests.actors.steps.support.builders import commit_record
 

@@ -25,7 +25,7 @@ from actors.run_events.base import Severity
 from actors.run_events.driver import DataFound
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.storage.retry import RetryPolicy
-from orchestrator.output.files import read_journal
+from orchestrator.environment.output.files import read_journal
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.report.report import Report

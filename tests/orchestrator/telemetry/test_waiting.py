@@ -15,7 +15,7 @@ from actors.run_events.membership import MemberLeft, PartitionDetected
 from actors.run_events.parameters import SnapshotRestored
 from actors.run_events.participant import ProcessRestarted
 from actors.run_events.planning import RolledBack
-from orchestrator.hosting.folder.start import RESTART_S
+from orchestrator.club.folder.start import RESTART_S
 from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.incidents.waiting import only_way, waiting_for

@@ -14,7 +14,7 @@ import pytest
 
 from actors.steps.consensus.commit_record import StepProfile
 from orchestrator.config.loading import load
-from orchestrator.output.files import Journal
+from orchestrator.environment.output.files import Journal
 from orchestrator.telemetry.sinks import wandb_sink
 from orchestrator.telemetry.sinks.base import OutputDelayedError
 from orchestrator.telemetry.sinks.wandb_files import logged_rows

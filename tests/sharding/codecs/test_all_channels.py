@@ -11,7 +11,7 @@ import torch
 from actors.interface.counted_tokens import StepSamples
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
-from orchestrator.reference.training import run_reference
+from orchestrator.run.reference.training import run_reference
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary
 from sharding.codecs.coefficients.calibration import Calibration

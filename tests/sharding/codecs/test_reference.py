@@ -9,7 +9,7 @@ import pytest
 
 from actors.interface.token_source import Int32
 from actors.steps.core.setup import TrainConfig
-from orchestrator.reference.training import ReferenceStep, run_reference
+from orchestrator.run.reference.training import ReferenceStep, run_reference
 from sharding.codecs.base import Arrays
 from sharding.config import DENSE, CodecConfig, CodecOverride, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine

@@ -10,7 +10,7 @@ import torch
 
 from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.format.slices import CUSTOM_INNER, CUSTOM_OUTER, part_of
-from orchestrator.reference.routes import RoundRoutes
+from orchestrator.run.reference.routes import RoundRoutes
 from sharding.config import AveragingConfig
 from sharding.plan.optimizer_traits import checkpoint_values
 from tests.sharding.engine.test_local_steps import saved

@@ -18,7 +18,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
-from orchestrator.reference.routes import RoundRoutes
+from orchestrator.run.reference.routes import RoundRoutes
 from sharding.config import AveragingConfig
 from sharding.optimizers.outer import outer_step
 from sharding.plan.codec_steps import CodecSteps

@@ -14,14 +14,14 @@ import torch
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.routes import regular_routes
-from orchestrator.reference.training import train_steps, train_whole_model
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.reference.local_steps import ReplicatedModel
+from orchestrator.run.reference.routes import regular_routes
+from orchestrator.run.reference.training import train_steps, train_whole_model
 from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import whole_stage
 from sharding.sections import Sections
-from tests.orchestrator.export.runs import IDS, loaded, write_checkpoint
+from tests.orchestrator.artifacts.export.runs import IDS, loaded, write_checkpoint
 from tests.sharding.support.plain_recipe import EPS, RATES, Z_LOSS, loss_of, train_plainly
 from tests.sharding.support.ranks import ROOT
 from tests.sharding.support.recipe_worker import Trained, train_stages

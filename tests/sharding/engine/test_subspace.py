@@ -11,10 +11,10 @@ import torch
 
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.changed_settings import changed_settings
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.saved.changed_settings import changed_settings
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary
 from sharding.engine.engine import EngineSpec, StageEngine
@@ -22,7 +22,7 @@ from sharding.model.stage import build_stage, whole_model
 from sharding.model.subspace import LearnedBox, fixed_channels
 from sharding.plan.partition import partition
 from sharding.sections import Sections
-from tests.orchestrator.export.runs import IDS, loaded, write_checkpoint
+from tests.orchestrator.artifacts.export.runs import IDS, loaded, write_checkpoint
 
 KEPT = 8
 SETTINGS = f"""

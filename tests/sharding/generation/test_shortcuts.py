@@ -18,7 +18,7 @@ from sharding.generation.token_choice import choose_tokens, chosen_together, pen
 from sharding.generation.weights import Projection
 from sharding.local_config import LocalConfig
 from tests.actors.serving.engine_world import EngineWorld
-from tests.orchestrator.gateway.support import marked_vocabulary
+from tests.orchestrator.inference.gateway.support import marked_vocabulary
 from tests.sharding.generation.pipeline import answers, prompts_for, serving_engines
 from tests.sharding.generation.test_decoder import MODEL as SMALL
 

@@ -10,7 +10,7 @@ from sharding.engine.process_group import import_deepspeed  # noqa: E402
 GPU = pretend()
 import_deepspeed("cuda")
 
-import orchestrator.doctor.device_trials  # noqa: E402, F401
+import orchestrator.run.doctor.device_trials  # noqa: E402, F401
 import tests.sharding.gpu.training  # noqa: E402, F401
 
 gc.freeze()

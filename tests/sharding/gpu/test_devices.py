@@ -111,7 +111,7 @@ def test_a_full_card_is_an_error_with_remedies_that_help():
 
 
 def examine(gpu, *_):
-    from orchestrator.doctor.machine import check_devices
+    from orchestrator.run.doctor.machine import check_devices
 
     with gpu.counting() as counts:
         return [one.text for one in check_devices()], counts.product_flops[torch.float32]

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from benchmarks.devices.pretended_gpu import APPLE_GPU, RADEON, Card
-from orchestrator.doctor import device_trials
-from orchestrator.doctor.device_proof import FULL, SHORT
-from orchestrator.doctor.device_trials import Replica, run_trials
 from orchestrator.planning.machines.known_cards import card_of
+from orchestrator.run.doctor import device_trials
+from orchestrator.run.doctor.device_proof import FULL, SHORT
+from orchestrator.run.doctor.device_trials import Replica, run_trials
 from sharding import accelerators
 from sharding.devices import Device
 from sharding.engine import weight_update

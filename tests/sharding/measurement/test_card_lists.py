@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from actors.shards.memory_fit import free_memory
-from orchestrator.doctor.machine import has_nvidia_gpu
-from orchestrator.joining import cards
+from orchestrator.open_run.contributor import cards
+from orchestrator.run.doctor.machine import has_nvidia_gpu
 from orchestrator.run.ending import own_process
 from orchestrator.run.local.local_cluster import cluster_environment, gpu_count
 from sharding.accelerators import NVIDIA

@@ -12,11 +12,11 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from benchmarks.large.published_models import WRITERS, publish, widened_by_transformers
+from orchestrator.artifacts.export.generation import load_pretrained
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
-from orchestrator.export.generation import load_pretrained
+from orchestrator.inference.serving.served_config import served_config
 from orchestrator.run.preparation.pretrained_start import frozen_lines
-from orchestrator.serving.served_config import served_config
 from sharding.model.initial_values import InitialValues
 from sharding.model.loading import frozen_layers
 from sharding.model.sampling import GREEDY
@@ -34,8 +34,8 @@ from sharding.pretrained.scaled_matrices import Grid
 from sharding.pretrained.stage_tensors import StageBytes, file_header, held_types, stage_shapes
 from sharding.pretrained.value_types import BYTE_VALUES
 from tests.integration.tuning import LORA, in_one_process, losses, resolved, trained
+from tests.orchestrator.artifacts.export.runs import loaded
 from tests.orchestrator.data.chat.models import model_folder
-from tests.orchestrator.export.runs import loaded
 from tests.sharding.generation.pipeline import answers, serving_engines
 from tests.sharding.generic.conftest import in_own_folder  # noqa: F401 (a fixture)
 from tests.sharding.generic.models import write_model

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from actors.interface.counted_tokens import DISTILLED_WEIGHT, plain_ids
-from orchestrator.reference.training import run_reference
+from orchestrator.run.reference.training import run_reference
 from sharding.codecs.preparation import codec_steps
 from sharding.config import DENSE, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine

@@ -8,9 +8,9 @@ import numpy as np
 
 from actors.steps.core.setup import TrainConfig
 from orchestrator.config.run_config import RunConfig
-from orchestrator.reference.local_steps import ReplicatedModel
-from orchestrator.reference.routes import RoundRoutes
-from orchestrator.reference.training import train_steps
+from orchestrator.run.reference.local_steps import ReplicatedModel
+from orchestrator.run.reference.routes import RoundRoutes
+from orchestrator.run.reference.training import train_steps
 from sharding.config import DENSE, AveragingConfig, LayoutConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.plan.codec_steps import CodecSteps

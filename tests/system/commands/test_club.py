@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.orchestrator.hosting.homes import write_chats
+from tests.orchestrator.club.homes import write_chats
 from tests.ports import free_ports
 from tests.releases.clubs import LEVEL_15, PEOPLE, TWO_VERSIONS, command_of, unpack_club
 from tests.releases.conftest import FOLDER

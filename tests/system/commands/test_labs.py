@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.orchestrator.hosting.labs import CPU, FOUNDING, TWO_RANKS, code_in, write_plans
+from tests.orchestrator.club.labs import CPU, FOUNDING, TWO_RANKS, code_in, write_plans
 from tests.ports import free_ports
 from tests.system.commands.ended import STOPPED, end
 from tests.system.conftest import HANGS_S

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from tests.orchestrator.trial.configs import DATA, TEXT
+from tests.orchestrator.planning.trial.configs import DATA, TEXT
 from tests.system.commands.ended import STOPPED, end
 from tests.system.conftest import HANGS_S, PACED, SMALL, wait_for
 from tests.system.fork_server import FORKED

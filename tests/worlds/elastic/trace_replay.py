@@ -17,7 +17,7 @@ from itertools import pairwise
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.shard_jobs import Job
 from actors.steps.pipeline.schedules import ONE_F_ONE_B
-from orchestrator.scenarios.trace import TraceLine
+from orchestrator.config.scenarios.trace import TraceLine
 from orchestrator.testing.network import Quality
 from orchestrator.testing.world import Condition
 from tests.worlds.elastic.owner_watch import OwnerWatch

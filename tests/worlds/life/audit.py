@@ -9,16 +9,16 @@ from collections import Counter
 
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing.keys import PrivateKey, PublicKey
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.folder.version_results import checkpoint_of
-from orchestrator.hosting.formats.versions import Version, version_of
-from orchestrator.ledger.shares_config import SharesConfig
-from orchestrator.shares import stored_runs
-from orchestrator.shares.division import shares_of
-from orchestrator.shares.lineage import lineage_of
+from orchestrator.artifacts.shares import stored_runs
+from orchestrator.artifacts.shares.division import shares_of
+from orchestrator.artifacts.shares.lineage import lineage_of
+from orchestrator.artifacts.trustee.key_folder import local_keys
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.folder.version_results import checkpoint_of
+from orchestrator.club.formats.versions import Version, version_of
+from orchestrator.telemetry.ledger.shares_config import SharesConfig
 from orchestrator.testing.trace import Trace, Violation
-from orchestrator.trustee.key_folder import local_keys
-from orchestrator.trustee.stored_runs import StoredRuns
 from tests.worlds.life.exports import opened_hash
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import Player

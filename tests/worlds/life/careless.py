@@ -21,16 +21,16 @@ from checkpoint.load import load_manifest
 from checkpoint.sealing.charter import machine_code
 from orchestrator.cli import club_rules
 from orchestrator.cli.joining.owner import revoke
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.folder.host_record import FILE
-from orchestrator.hosting.formats.versions import Phase
-from orchestrator.hosting.log.club_log import ClubLog
-from orchestrator.hosting.log.ordering import next_entry
-from orchestrator.hosting.log.state import ClubState
-from orchestrator.hosting.people.consents import open_questions
-from orchestrator.hosting.people.governance import RESTORED, Governance, Question
-from orchestrator.hosting.people.leaving import leave_for_good
-from orchestrator.hosting.versions.contributions import Contributions
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.folder.host_record import FILE
+from orchestrator.club.formats.versions import Phase
+from orchestrator.club.log.club_log import ClubLog
+from orchestrator.club.log.ordering import next_entry
+from orchestrator.club.log.state import ClubState
+from orchestrator.club.people.consents import open_questions
+from orchestrator.club.people.governance import RESTORED, Governance, Question
+from orchestrator.club.people.leaving import leave_for_good
+from orchestrator.club.versions.contributions import Contributions
 from tests.worlds.life.exports import Export
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import DAY_S, Player

@@ -11,8 +11,10 @@ from actors.limits.allowance import LEAVE
 from actors.run_events.run_end import RunHandedOver
 from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
+from orchestrator.artifacts.trustee.members import member_key, member_trustee
+from orchestrator.artifacts.trustee.sealed_run import announce, owner_key
+from orchestrator.club.life.events import RunEnded
 from orchestrator.config.run_config import RunConfig
-from orchestrator.hosting.life.events import RunEnded
 from orchestrator.run.checkpoints.old_snapshots import delete_snapshots
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
@@ -22,8 +24,6 @@ from orchestrator.run.participants.invitations import invited_specs, read_foundi
 from orchestrator.run.participants.site_shares import held_before
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.testing.runtime.home import Home
-from orchestrator.trustee.members import member_key, member_trustee
-from orchestrator.trustee.sealed_run import announce, owner_key
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.life.program import Program
 

@@ -13,12 +13,12 @@ from pathlib import Path
 from actors.participant.runtime import ParticipantRuntime
 from actors.participant.storage.state_dir import KEPT, NOTICE
 from checkpoint.storage.store import Store
-from orchestrator.hosting.backup import write_backup
-from orchestrator.hosting.folder.club_folder import ClubFolder
-from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.log.head import stored_head
-from orchestrator.hosting.log.state import ClubState
-from orchestrator.hosting.network.lobby import LobbyPort
+from orchestrator.club.backup import write_backup
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.formats.notice import Notice
+from orchestrator.club.log.head import stored_head
+from orchestrator.club.log.state import ClubState
+from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.run.local.shared_home import Place
 from orchestrator.testing.runtime.home import Home
 from tests.worlds.life.program import Program

@@ -21,8 +21,8 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from actors.transport.tunnel.held_mail import HeldMail
 from checkpoint.format.names import CheckpointId
-from orchestrator.doctor.greeting import Greeter
-from orchestrator.hosting.network.asking import OwnPortError
+from orchestrator.club.network.asking import OwnPortError
+from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.testing.runtime.home import EPOCH, Home, SimulatedFaults, start
 from orchestrator.testing.runtime.invariants import RunInvariants
 from orchestrator.testing.runtime.numpy_engine import NumpyEngine

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.format.names import CheckpointId
-from orchestrator.hosting.backup import restore_backup
+from orchestrator.club.backup import restore_backup
 from tests.worlds.life.machine import Machine
 from tests.worlds.life.story import Fault, Mishap
 from tests.worlds.life.world import LifeWorld

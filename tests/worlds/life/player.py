@@ -18,15 +18,15 @@ from checkpoint.kept import missing_bytes
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.sealing.charter import Charter, machine_code
 from checkpoint.sealing.resealing import has_trustees_of
-from orchestrator.hosting.folder.club_folder import club_named
-from orchestrator.hosting.folder.host_record import FILE
-from orchestrator.hosting.folder.stored_state import is_unconfirmed
-from orchestrator.hosting.folder.version_results import checkpoint_of
-from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.formats.versions import Phase, Version, VersionState
-from orchestrator.hosting.log.club_log import ClubLog
-from orchestrator.hosting.people.governance import RESTORED, Governance
-from orchestrator.hosting.people.leaving import leave_for_good
+from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.folder.host_record import FILE
+from orchestrator.club.folder.stored_state import is_unconfirmed
+from orchestrator.club.folder.version_results import checkpoint_of
+from orchestrator.club.formats.notice import Notice
+from orchestrator.club.formats.versions import Phase, Version, VersionState
+from orchestrator.club.log.club_log import ClubLog
+from orchestrator.club.people.governance import RESTORED, Governance
+from orchestrator.club.people.leaving import leave_for_good
 from orchestrator.testing.trace import Trace
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.mishaps import Mishaps

@@ -11,7 +11,7 @@ from tests.worlds.life.machine_world import MachineWorld
 
 HOST = "orchestrator.cli.joining.host"
 GUEST = "orchestrator.cli.joining.hosted_join"
-HOSTING = "orchestrator.hosting"
+HOSTING = "orchestrator.club"
 
 
 @dataclass

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from orchestrator.hosting.folder.host_record import person_group
+from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
+from orchestrator.club.folder.host_record import person_group
 from orchestrator.testing.trace import Trace, Violation
-from orchestrator.trustee.members import FURTHER_MACHINE
 from sharding.plan.layer_shares import LayerShares
 from tests.worlds.life.machine_world import MachineWorld
 

@@ -23,7 +23,7 @@ from checkpoint.compat.moved import moved_name
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import FileInfo, Store
-from orchestrator.trustee.service import Trustee
+from orchestrator.artifacts.trustee.service import Trustee
 from tests.worlds.life.machine import STATE
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.life.program import in_background, sleep
@@ -49,12 +49,12 @@ def _clocks(world: MachineWorld) -> Replacements:
     clock = SimpleNamespace(monotonic=lambda: world.now, time=world.wall, sleep=sleep)
     timed = ["actors.participant.checkpoints", "actors.participant.storage.kept_folder"]
     dated = [f"{SECURITY}.{one}" for one in ("identity", "vouchers", "credentials")]
-    dated += ["orchestrator.run.participants.tickets", "orchestrator.joining.ticket_config"]
+    dated += ["orchestrator.run.participants.tickets", "orchestrator.run.joining.ticket_config"]
     return {
         **{f"{module}.time": clock for module in timed},
         **{f"{module}.datetime": Calendar for module in dated},
         "actors.keeping.keeper.REPAIR_S": REPAIR_S,
-        "orchestrator.trustee.members.answering": _answering,
+        "orchestrator.artifacts.trustee.members.answering": _answering,
     }
 
 

@@ -15,19 +15,19 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_keys
 from checkpoint.storage.store import Store
-from orchestrator.ledger.ledger_file import Ledger, LedgerFile
-from orchestrator.ledger.serving_file import RunIdentity
-from orchestrator.ledger.shares_config import SharesConfig
+from orchestrator.artifacts.saved.best import best_checkpoint
+from orchestrator.artifacts.shares import stored_runs
+from orchestrator.artifacts.shares.division import shares_of
+from orchestrator.artifacts.shares.lineage import lineage_of
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.verification import proven_run, served_tokens
 from orchestrator.run.features.missed_records import MissedDecisions, SharedTallies
-from orchestrator.saved.best import best_checkpoint
-from orchestrator.shares import stored_runs
-from orchestrator.shares.division import shares_of
-from orchestrator.shares.lineage import lineage_of
+from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.telemetry.ledger.serving_file import RunIdentity
+from orchestrator.telemetry.ledger.shares_config import SharesConfig
 from orchestrator.testing.runtime.home import Home
 from orchestrator.testing.runtime.numpy_engine import NumpyEngine
 from orchestrator.testing.trace import Trace
-from orchestrator.trustee.stored_runs import StoredRuns
-from orchestrator.verification import proven_run, served_tokens
 from tests.worlds.months.clients import records_folder
 from tests.worlds.months.world import ModelLost, MonthsWorld
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from actors.serving.events import Answered, Refused, Requested
 from actors.serving.requests import Request, Update
-from orchestrator.ledger.serving_file import RunIdentity, add_tallies
+from orchestrator.telemetry.ledger.serving_file import RunIdentity, add_tallies
 from orchestrator.testing.runtime.home import Home
 from tests.worlds.runtime.club import ClubWorld
 

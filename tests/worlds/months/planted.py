@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 from checkpoint.sealing.charter import Charter, Seat
 from checkpoint.storage.store import Store
-from orchestrator.hosting.formats.notice import Notice
-from orchestrator.hosting.log import ordering, rules
-from orchestrator.hosting.log.head import Head, later_head
-from orchestrator.hosting.log.state import ClubState, signed_notice
+from orchestrator.club.formats.notice import Notice
+from orchestrator.club.log import ordering, rules
+from orchestrator.club.log.head import Head, later_head
+from orchestrator.club.log.state import ClubState, signed_notice
 
 
 def _only_after_an_own_state(

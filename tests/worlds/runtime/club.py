@@ -21,21 +21,21 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.kept import missing_bytes
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.trustee.key_folder import KeyFolder
+from orchestrator.artifacts.trustee.rules import Policy
+from orchestrator.artifacts.trustee.service import Trustee
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns, post_genesis
+from orchestrator.club.folder.settings import DEFAULTS, KEEPERS, kept_url
+from orchestrator.club.formats.charters import with_charter
 from orchestrator.config.given import from_file
 from orchestrator.config.loading import config_hash
 from orchestrator.config.validation import validated
-from orchestrator.hosting.folder.settings import DEFAULTS, KEEPERS, kept_url
-from orchestrator.hosting.formats.charters import with_charter
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.testing.runtime.home import EPOCH, Home
 from orchestrator.testing.runtime.numpy_model import base_spec
 from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.trustee.key_folder import KeyFolder
-from orchestrator.trustee.rules import Policy
-from orchestrator.trustee.service import Trustee
-from orchestrator.trustee.stored_runs import StoredRuns, post_genesis
 from tests.worlds.runtime.founding import HOST_ADDRESS, config_of, found
 
 ANSWER_S = 2.0

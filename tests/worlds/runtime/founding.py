@@ -19,20 +19,20 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from actors.interface.spec import ParticipantSections, ParticipantSpec
 from actors.transport.security.identity import Owner
+from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.stored_state import StoredState
+from orchestrator.club.formats.notice import Application, Notice
+from orchestrator.club.life import events as life
+from orchestrator.club.life.driver import TICK_S, LifeDriver
+from orchestrator.club.life.goals import HostRequest
+from orchestrator.club.life.guest_life import GuestLife
+from orchestrator.club.life.host_life import TELL_S, HostLife
+from orchestrator.club.versions.starts import Gathering
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.hosting.folder.host_record import Training
-from orchestrator.hosting.folder.stored_state import StoredState
-from orchestrator.hosting.formats.notice import Application, Notice
-from orchestrator.hosting.life import events as life
-from orchestrator.hosting.life.driver import TICK_S, LifeDriver
-from orchestrator.hosting.life.goals import HostRequest
-from orchestrator.hosting.life.guest_life import GuestLife
-from orchestrator.hosting.life.host_life import TELL_S, HostLife
-from orchestrator.hosting.versions.starts import Gathering
 from orchestrator.planning.offers import Offer, Shortfall
 from orchestrator.testing.runtime.home import EPOCH, Home
-from orchestrator.trustee.key_folder import OWNER, KeyFolder
 
 HOST_ADDRESS = "memory:1"
 

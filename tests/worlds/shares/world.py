@@ -21,10 +21,10 @@ from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.storage.holding_marks import from_marks, marks_of
+from orchestrator.artifacts.trustee.rules import granted_layers
 from orchestrator.testing.steps.stores import CheckpointId
 from orchestrator.testing.trace import Trace
 from orchestrator.testing.world import Node
-from orchestrator.trustee.rules import granted_layers
 from sharding.plan.layer_shares import LayerShares
 from tests.worlds.shares.observer import ShareObserver
 from tests.worlds.steps.world import StepWorld

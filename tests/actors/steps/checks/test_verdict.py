@@ -15,8 +15,8 @@ from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer,
 from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.core.arrays import PROJECTIONS
 from actors.steps.schema.digest import digest
+from orchestrator.artifacts.verification.convictions import Convictions, unproven
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.verification.convictions import Convictions, unproven
 
 STAGES = {"a": 1, "b": 1, "s": 1, "x": 0}
 SECRETS = {peer: peer.encode() for peer in STAGES}

@@ -16,11 +16,11 @@ from actors.steps.consensus.messages import Accept, BallotRejected, Decided, Pre
 from actors.steps.consensus.proof import Proof
 from actors.steps.core import events
 from actors.steps.core.effects import DecisionTaken, Send
+from orchestrator.artifacts.verification.proven_run import DecisionChain
 from orchestrator.cli.remove_voters import lost_voters
 from orchestrator.telemetry.terminal.mesh_map import vote_lines
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.trace import Violation
-from orchestrator.verification.proven_run import DecisionChain
 from tests.effort import by_effort
 from tests.worlds.committee import seeds as committee_seeds
 from tests.worlds.committee.seeds import CommitteeWorld

@@ -22,10 +22,10 @@ from orchestrator.cli.joining import founding
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.doctor.finding import Level
-from orchestrator.doctor.machine import check_proxy
-from orchestrator.doctor.reachability import check_participant
-from orchestrator.doctor.relay import relay_finding
+from orchestrator.run.doctor.finding import Level
+from orchestrator.run.doctor.machine import check_proxy
+from orchestrator.run.doctor.reachability import check_participant
+from orchestrator.run.doctor.relay import relay_finding
 from tests.actors.transport import helpers
 from tests.actors.transport.helpers import chat, close, start
 from tests.ports import free_ports

@@ -10,11 +10,11 @@ import warnings
 import pytest
 
 from actors.transport.security.identity import Owner
-from orchestrator.doctor.finding import Level
-from orchestrator.doctor.greeting import Greeter
-from orchestrator.doctor.path import measure_speed
-from orchestrator.doctor.reachability import check_participant
-from orchestrator.hosting.network.asking import ask_all
+from orchestrator.club.network.asking import ask_all
+from orchestrator.run.doctor.finding import Level
+from orchestrator.run.doctor.greeting import Greeter
+from orchestrator.run.doctor.path import measure_speed
+from orchestrator.run.doctor.reachability import check_participant
 from tests.actors.transport.helpers import invite
 
 FAILS = {

@@ -20,8 +20,8 @@ from actors.limits.config import LimitsConfig
 from actors.participant.process_lifetime import ProcessLifetime
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
-from orchestrator.joining import background
-from orchestrator.joining.background import Waiting, comes_back, service_unit
+from orchestrator.run.joining import background
+from orchestrator.run.joining.background import Waiting, comes_back, service_unit
 from orchestrator.run.local.join_lock import joined_folder, only_join
 
 

@@ -31,8 +31,8 @@ from checkpoint.storage.user_folders import UnusableFolderError
 from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, prepare
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
-from orchestrator.doctor import greeting
-from orchestrator.doctor.greeting import check_reachable
+from orchestrator.run.doctor import greeting
+from orchestrator.run.doctor.greeting import check_reachable
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.tickets import PREFIX, Ticket
 from tests.actors.transport.helpers import made_days_ago

@@ -12,9 +12,9 @@ from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
-from orchestrator.doctor.finding import Finding, Level
-from orchestrator.doctor.greeting import Greeter
 from orchestrator.run import driver
+from orchestrator.run.doctor.finding import Finding, Level
+from orchestrator.run.doctor.greeting import Greeter
 from tests.actors.transport.gossip.gossiping import talkers
 from tests.actors.transport.helpers import RUN
 from tests.orchestrator.cli.joining.test_failures import ticket
@@ -56,9 +56,9 @@ def test_a_real_participant_answers_those_with_a_ticket(tmp_path: Path) -> None:
 def test_the_command_starts_a_participant_with_its_limits_and_an_address_that_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], setting: str, advertised: str
 ) -> None:
-    for module in ("orchestrator.doctor.reachability", "actors.transport.gossip.access_link"):
+    for module in ("orchestrator.run.doctor.reachability", "actors.transport.gossip.access_link"):
         monkeypatch.setattr(f"{module}.DIAL_BACK_S", 0.2 if advertised == "none" else 120.0)
-    monkeypatch.setattr("orchestrator.doctor.greeting.TIMEOUT_S", 120.0)
+    monkeypatch.setattr("orchestrator.run.doctor.greeting.TIMEOUT_S", 120.0)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("RAY_ADDRESS", "192.0.2.1:6379")  # so that no token for a cluster of its own is made
     monkeypatch.chdir(tmp_path)

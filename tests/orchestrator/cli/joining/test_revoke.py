@@ -17,8 +17,8 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Owner
 from orchestrator.cli.joining import owner as module
 from orchestrator.cli.main import main
-from orchestrator.run.public.door import Applicant, DoorState, Entry
-from orchestrator.run.public.files import DoorFiles
+from orchestrator.open_run.admission.door import Applicant, DoorState, Entry
+from orchestrator.open_run.admission.files import DoorFiles
 from tests.actors.transport.helpers import RUN, invite
 
 

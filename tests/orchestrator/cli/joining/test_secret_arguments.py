@@ -12,8 +12,8 @@ import pytest
 
 from orchestrator.cli.joining import command
 from orchestrator.cli.main import main
-from orchestrator.installation.import_path import ROOT
-from orchestrator.joining import background
+from orchestrator.environment.installation.import_path import ROOT
+from orchestrator.run.joining import background
 from orchestrator.run.participants.secret_arguments import HIDDEN, conceal
 from tests.releases.conftest import FOLDER
 

@@ -11,7 +11,7 @@ import pytest
 from actors.participant.storage.state_dir import joined_folder
 from orchestrator.cli.joining import command
 from orchestrator.cli.main import main
-from orchestrator.joining import background, ticket_file
+from orchestrator.run.joining import background, ticket_file
 from tests.releases.conftest import FOLDER
 
 TICKET = (FOLDER / "b4e46d0" / "ticket.txt").read_text().strip()

@@ -10,6 +10,7 @@ import huggingface_hub
 import pytest
 
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.saved_tokenizer import advice, load_tokenizer, save_tokenizer
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
@@ -18,7 +19,6 @@ from orchestrator.data.tokens.chat_template import ChatTemplate
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenised import open_tokenised
-from orchestrator.saved.saved_tokenizer import advice, load_tokenizer, save_tokenizer
 from tests.orchestrator.data.chat.models import TURNS, model_folder, reference, smollm
 from tests.orchestrator.data.conftest import TEXT
 

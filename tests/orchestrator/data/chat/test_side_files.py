@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.loading import load
+from orchestrator.config.scenarios.trace import read_trace
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer, with_template
 from orchestrator.data.tokens.tokenizer import fingerprint_of
-from orchestrator.gateway.keys import KeyFile
-from orchestrator.scenarios.trace import read_trace
+from orchestrator.inference.gateway.keys import KeyFile
 from tests.orchestrator.data.chat.models import TURNS, model_folder, reference
 
 TEXT = "What <new> is <more> Paris"

@@ -11,15 +11,15 @@ import pytest
 import tokenizers
 from rich.console import Console
 
+from orchestrator.artifacts.export.export import export_model
+from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.config.run_config import ConfigError
-from orchestrator.export.export import export_model
-from orchestrator.export.saved_model import open_saved_model
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.resolve import resolve_data
+from tests.orchestrator.artifacts.export.runs import SMALL, train
 from tests.orchestrator.data.stored.corpora import configured, write
 from tests.orchestrator.data.stored.test_given_ids import put
 from tests.orchestrator.data.stored.test_token_files import megatron
-from tests.orchestrator.export.runs import SMALL, train
 from tests.orchestrator.run.checkpoints import test_changed_settings as runs
 
 INSTRUCT = "data.tokenizer=instruct"

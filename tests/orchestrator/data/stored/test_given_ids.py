@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.saved_tokenizer import load_tokenizer, save_tokenizer
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.preparation.data_summary import data_lines
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.saved.saved_tokenizer import load_tokenizer, save_tokenizer
 from tests.orchestrator.data.stored.corpora import TEXTS, configured, opened, samples, write_rows
 
 IDS = np.arange(6000) * 7 % 1000

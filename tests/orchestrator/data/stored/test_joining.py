@@ -19,7 +19,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored import shards
 from orchestrator.data.stored.place import NoAnswerError, Place
-from orchestrator.joining.ticket_config import joining_config, prepare, with_corpus_if_there
+from orchestrator.run.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.format.text import loss_unit

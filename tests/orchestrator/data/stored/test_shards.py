@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.saved_tokenizer import load_tokenizer, save_tokenizer
 from orchestrator.cli.joining.join import with_corpus_if_there
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, load
@@ -19,7 +20,6 @@ from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 from orchestrator.run.checkpoints.held_out import save_held_out
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.resolve import resolve_data
-from orchestrator.saved.saved_tokenizer import load_tokenizer, save_tokenizer
 from tests.orchestrator.data.stored.corpora import (
     BPE,
     CHATS,

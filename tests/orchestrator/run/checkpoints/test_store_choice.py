@@ -10,7 +10,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.checkpoints import store_claim
 from orchestrator.run.checkpoints.store_choice import with_store
 from tests.checkpoint.support.small_checkpoint import save

@@ -134,7 +134,7 @@ def train_on_a_bus(deadline_s):
 def doctor(deadline_s):
     """Return the exit code and the output of `tessera doctor --device`, without the trials that compare values."""
     from orchestrator.cli.main import main
-    from orchestrator.doctor import bus_trial, device_proof
+    from orchestrator.run.doctor import bus_trial, device_proof
 
     vars(bus_trial).update(MESSAGE_BYTES=1 << 20, DEADLINE_S=float(deadline_s), SLOW_GBPS=1e-9)
     with mock.patch.object(device_proof, "results_of", return_value=[]), redirect_stdout(io.StringIO()) as output:

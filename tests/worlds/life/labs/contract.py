@@ -10,7 +10,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import timeline_of
 from actors.steps.core import effects
 from checkpoint.states.snapshot_folder import SnapshotFolder
-from orchestrator.hosting.folder.stored_state import FINISHED, is_unconfirmed
+from orchestrator.club.folder.stored_state import FINISHED, is_unconfirmed
 from orchestrator.testing.runtime.home import Home
 from orchestrator.testing.trace import Trace
 from sharding.plan.steering import has_gone_back

@@ -12,12 +12,12 @@ from pathlib import Path
 import yaml
 
 from orchestrator.cli.joining.host import host_command
-from orchestrator.hosting.folder.stored_state import approved_terms
-from orchestrator.hosting.formats.approval import approval_code
-from orchestrator.hosting.founding.joining import approve_founding, declare_lab
-from orchestrator.installation.run_configs import RUN_CONFIGS
-from orchestrator.joining.ticket_config import is_renewed
-from orchestrator.joining.ticket_file import read_tickets
+from orchestrator.club.folder.stored_state import approved_terms
+from orchestrator.club.formats.approval import approval_code
+from orchestrator.club.founding.joining import approve_founding, declare_lab
+from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.run.joining.ticket_config import is_renewed
+from orchestrator.run.joining.ticket_file import read_tickets
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testing.trace import Trace
 from tests.worlds.life.labs.login_node import Result, on_login_node

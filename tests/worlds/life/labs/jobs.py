@@ -13,11 +13,11 @@ from actors.interface.spec import STATES
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import state_folder
 from orchestrator.cli.joining.host import host_command, join_without_ticket
-from orchestrator.hosting import runner
-from orchestrator.hosting.backup import restore_backup
-from orchestrator.hosting.folder.lab_seats import idle_before_run
-from orchestrator.hosting.remembered import hosting_labs_folder, remembered_join
-from orchestrator.joining.ticket_config import is_renewed
+from orchestrator.club import runner
+from orchestrator.club.backup import restore_backup
+from orchestrator.club.folder.lab_seats import idle_before_run
+from orchestrator.club.remembered import hosting_labs_folder, remembered_join
+from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.slurm.common_start import Hold, IdleRule, Requeue, Wait

@@ -1,0 +1,1 @@
+"""What a run has stored: finding, verifying, unsealing and exporting its checkpoints and records."""

@@ -1,0 +1,208 @@
+"""Writes a trained model as a folder that transformers loads, or its adapter as one that peft loads.
+
+Only a few rows of one tensor are in memory at a time, and torch is not imported.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from checkpoint.storage.urls import local_path
+from orchestrator.artifacts.export.base_model import GENERATION_CONFIG, base_file, is_from_hub
+from orchestrator.artifacts.export.boundaries import MODULE, boundary_config, boundary_weights, modelling_file
+from orchestrator.artifacts.export.carried_files import carried_files
+from orchestrator.artifacts.export.model_card import loader_of, model_card
+from orchestrator.artifacts.export.modelfile import modelfile
+from orchestrator.artifacts.export.new_folder import ExportError, check_folder, new_folder
+from orchestrator.artifacts.export.safetensors_files import write_shards, write_weights
+from orchestrator.artifacts.export.saved_model import SavedModel
+from orchestrator.artifacts.export.token_rows import with_row_adapters
+from orchestrator.artifacts.export.tokenizer_files import bos_id, gguf_changes_tokens, tokenizer_files
+from orchestrator.artifacts.export.weights import ORIGINAL, adapter_weights, model_weights, modules_with_rows
+from orchestrator.artifacts.saved.saved_tokenizer import sentencepiece_of
+from orchestrator.data.tokens.model_tokenizer import SENTENCEPIECE_FILE
+from sharding.config import ModelConfig
+from sharding.plan.presets import adapted_matrices
+from sharding.pretrained.config_file import config_of
+from sharding.pretrained.families import settings_of
+from sharding.pretrained.hub import CONFIG
+
+DTYPES = {"auto": "", ORIGINAL: ORIGINAL, "fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
+SHARD_BYTES = 2_000_000_000
+KEPT_SAMPLING = ("do_sample", "temperature", "top_p", "top_k", "min_p", "typical_p")
+"""Generation settings that are kept only if the model samples. Otherwise transformers refuses to save them."""
+TRANSFORMERS_VERSION = "4.46.0"
+"""The release whose keys config.json has. Without a version, transformers 4.57 wrongly calls the tokenizer
+incorrect."""
+
+
+@dataclass(frozen=True)
+class Exported:
+    """What was written."""
+
+    parameters: int
+    dtype: str
+    """torch's name."""
+    nbytes: int
+    left_out: tuple[str, ...] = ()
+    """The files of the pretrained model that the export does not have."""
+    only_converts: bool = False
+    """Whether it is only for llama.cpp's converter, since transformers would encode texts wrongly with it."""
+
+
+def export_model(
+    saved: SavedModel,
+    folder: Path,
+    *,
+    adapter: bool = False,
+    dtype: str = "auto",
+    overwrite: bool = False,
+    shard_bytes: int = SHARD_BYTES,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+    for_gguf: bool = False,
+) -> Exported:
+    """Write a model. After an error, the folder is as it was.
+
+    Args:
+        saved: from `open_saved_model`.
+        folder: new or empty.
+        adapter: write only LoRA's matrices. Otherwise they are merged.
+        dtype: a key of DTYPES. `auto`: that of the pretrained model if the cast is lossless, and else fp32.
+            `original`: that of the pretrained model in any case.
+        overwrite: replace the model in a folder that is not empty.
+        shard_bytes: of a file of weights at most, unless one tensor is larger.
+        progress: gets the bytes that are written, and those of all weights.
+        for_gguf: let the tokenizer add no separator. llama.cpp's converter knows a BPE by the ids of a fixed text.
+
+    Raises ValueError (ExportError, CheckpointError, PretrainedError).
+    """
+    if saved.model.block:
+        raise ExportError(
+            f"This model has the custom block {saved.model.block!r}, which transformers does not know. "
+            "`tessera generate` runs it."
+        )
+    if saved.model.ends is not None:
+        raise ExportError(
+            f"This model has layers of the codec {saved.model.ends.codec!r}, which transformers does not know. "
+            "`tessera generate` runs it."
+        )
+    _check_is_no_source(saved, folder)
+    check_folder(folder, overwrite=overwrite)
+    if adapter:
+        rows = list(modules_with_rows(saved.model).values()), len(saved.model.trained_tokens)
+        configs = {"adapter_config.json": with_row_adapters(_adapter_config(saved), *rows)}
+        chosen = "" if dtype == ORIGINAL else DTYPES[dtype]  # the pretrained model has no adapter
+        weights = [dataclasses.replace(one, dtype=chosen or one.dtype) for one in adapter_weights(saved)]
+    else:
+        weights, is_tied = model_weights(saved, DTYPES[dtype])
+        configs = _model_configs(saved, weights[0].dtype, is_tied)
+    parameters = sum(math.prod(one.shape) for one in weights)
+    texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()}
+    texts |= tokenizer_files(saved, for_gguf=for_gguf)
+    only_converts = for_gguf and gguf_changes_tokens(saved)
+    texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter, only_converts=only_converts)
+    texts |= {} if adapter else modelfile(saved, folder)
+    if saved.boundaries:
+        weights += boundary_weights(saved)
+        texts[f"{MODULE}.py"] = modelling_file(saved)
+    carried = carried_files(saved, texts)
+    has_pieces = SENTENCEPIECE_FILE in carried.files
+    pieces = None if has_pieces else sentencepiece_of(saved.data, saved.tokenizer.tokenizer, saved.store)
+    done = 0
+    total = sum(one.nbytes for one in weights)
+
+    def advance(written: int) -> None:
+        nonlocal done
+        done += written
+        progress(done, total)
+
+    with new_folder(folder, total + sum(map(len, texts.values())), overwrite=overwrite) as unfinished:
+        if adapter:
+            write_weights(unfinished / "adapter_model.safetensors", weights, advance)
+        else:
+            write_shards(unfinished, weights, shard_bytes, advance)
+        for name, text in texts.items():
+            (unfinished / name).write_text(text, encoding="utf-8")
+        for name, path in carried.files.items():
+            shutil.copyfile(path, unfinished / name)
+        if pieces:
+            (unfinished / SENTENCEPIECE_FILE).write_bytes(pieces)
+    return Exported(parameters, weights[0].dtype, total, tuple(carried.left_out), only_converts)
+
+
+def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
+    sources = {"the checkpoints": local_path(saved.url), "the base model": saved.base and saved.base.pretrained}
+    for what, path in sources.items():
+        if path and Path(path).resolve() == folder.resolve():
+            raise ExportError(f"{folder} is the folder of {what}. Name a new folder.")
+
+
+def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, dict[str, Any]]:
+    model = saved.model
+    original = base_file(saved.base, CONFIG)
+    model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=saved.context)
+    ends = list(saved.end_ids)
+    beginning = bos_id(saved)
+    tokens = {
+        "bos_token_id": original.get("bos_token_id") if beginning is None else beginning,
+        "eos_token_id": ends[0] if len(ends) == 1 else ends or None,
+    }
+    recommended = base_file(saved.base, GENERATION_CONFIG)
+    unused = ("_from_model_config", *(() if recommended.get("do_sample") else KEPT_SAMPLING))
+    generation = {key: value for key, value in recommended.items() if key not in unused}
+    if generation.get("max_length") == original.get("max_position_embeddings", 0):
+        generation["max_length"] = saved.context  # `generate` would stop at the base model's length
+    tokens["transformers_version"] = original.get("transformers_version") or TRANSFORMERS_VERSION
+    padding = model.pad_token_id if 0 <= model.pad_token_id < model.vocab_size else next(iter(ends), None)
+    return {
+        CONFIG: config_of(model, dtype, original) | tokens | (boundary_config(saved) if saved.boundaries else {}),
+        GENERATION_CONFIG: generation | tokens | {"pad_token_id": padding},
+    }
+
+
+def _adapter_config(saved: SavedModel) -> dict[str, Any]:
+    model = saved.model
+    if not model.lora_rank:
+        raise ExportError("This model was trained without LoRA, so it has no adapter. Leave --adapter out.")
+    base = model if is_from_hub(model) else saved.required_base()
+    original = base_file(saved.base, CONFIG)
+    if saved.boundaries or (original and not model.generic and _computes_otherwise(saved, original)):
+        raise ExportError(
+            "The run has changed how the base model computes (codec, model.rope_… or model.norm_eps), which an adapter "
+            "cannot say. Leave --adapter out."
+        )
+    task: dict[str, Any] = {"task_type": "CAUSAL_LM"}
+    if (loader := loader_of(model, adapter=False)) != "AutoModelForCausalLM":  # peft has no task for such a class
+        task = {"task_type": None, "auto_mapping": {"base_model_class": loader, "parent_library": "transformers"}}
+    return {
+        "peft_type": "LORA",
+        **task,
+        "base_model_name_or_path": base.pretrained,
+        "revision": base.revision or None,
+        "r": model.lora_rank,
+        "lora_alpha": int(model.lora_alpha) if model.lora_alpha == int(model.lora_alpha) else model.lora_alpha,
+        "lora_dropout": model.lora_dropout,
+        "target_modules": _target_modules(model),
+        "bias": "none",
+        "inference_mode": True,
+    }
+
+
+def _target_modules(model: ModelConfig) -> list[str]:
+    """Return peft's `target_modules`. Generic models get full paths: suffixes would match vision and MoE layers too."""
+    if not (found := model.generic):
+        return adapted_matrices(model)
+    matrices = ((layer, one) for layer in range(model.num_layers) for one in found.kind(layer).matrices)
+    return [f"{found.layers_path}.{layer}.{one.module}" for layer, one in matrices if one.is_target(model.lora_targets)]
+
+
+def _computes_otherwise(saved: SavedModel, original: dict[str, Any]) -> bool:
+    theirs = {"rope_scaling": "none"} | settings_of(original)
+    return any(getattr(saved.model, name) != theirs[name] for name in theirs if name.startswith(("rope_", "norm_")))

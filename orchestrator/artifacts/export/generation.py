@@ -1,0 +1,311 @@
+"""Loads a whole model into this process, and lets it write.
+
+model = load_model("outputs/checkpoints")
+for piece in model.stream("Once upon a time", max_tokens=100):
+    print(piece, end="")
+
+Legend: B batch of one, T new tokens, D hidden size.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from orchestrator.artifacts.export.base_model import end_ids
+from orchestrator.artifacts.export.saved_model import SavedModel, open_saved_model
+from orchestrator.artifacts.export.text_stream import text_pieces
+from orchestrator.artifacts.export.weights import saved_tensor
+from orchestrator.artifacts.saved.whole_download import download_model
+from orchestrator.config.given import verbatim
+from orchestrator.config.loading import load
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.model_tokenizer import read_tokenizer
+from orchestrator.data.tokens.prompts import PromptEncoder
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
+from orchestrator.telemetry.format.text import size
+from sharding.codecs.coefficients.filling import filling
+from sharding.config import FrozenType, ModelConfig
+from sharding.generation.batch import NOT_FINITE, Score, rule_for
+from sharding.generation.scores import read_score, score_table
+from sharding.generation.token_choice import choose_tokens, penalize
+from sharding.inspection.settings import pretrained_settings, with_installed_transformers
+from sharding.limits import available_memory
+from sharding.model.interface import StageModule
+from sharding.model.kv_cache import KVCache, growing_attention
+from sharding.model.sampling import Sampling
+from sharding.model.stage import build_stage
+from sharding.plan.frozen_sizes import weight_bytes
+from sharding.plan.partition import whole_stage
+from sharding.pretrained.adapters import Adapter, is_adapter_source
+from sharding.pretrained.files import commit_of
+
+DEFAULT_TOKENS = 256
+PROMPT_PIECE = 256
+"""Tokens of a prompt that are computed together. Each has logits for the whole vocabulary."""
+
+
+@dataclass(frozen=True)
+class TextModel:
+    """A model with its tokenizer. It writes one text at a time."""
+
+    module: StageModule
+    config: ModelConfig
+    tokenizer: ChatTokenizer
+    end_ids: tuple[int, ...]
+    is_chat: bool
+    """Whether a prompt is a user's turn by default."""
+    context: int
+    """Length of the texts that it was made for. It writes worse beyond."""
+    kept: Mapping[int, int] = field(default_factory=dict)
+    """Layer -> how many channels go on after it, where `transform` has replaced the others."""
+
+    def stream(
+        self,
+        prompt: str,
+        *,
+        max_tokens: int | None = None,
+        sampling: Sampling | None = None,
+        chat: bool | None = None,
+        system: str = "",
+    ) -> Iterator[str]:
+        """Yield the text that follows a prompt, in whole characters and without control codes. Raises ValueError.
+
+        Args:
+            prompt: a text to continue, or the user's turn.
+            max_tokens: None for DEFAULT_TOKENS, or fewer if `context` ends before.
+            sampling: None for the defaults of `Sampling`; `GREEDY` always takes the most likely token.
+            chat: whether to use the chat template. None: if `is_chat`, or with `system`.
+            system: the system message.
+        """
+        chat = self.is_chat or bool(system) if chat is None else chat
+        ids = self.encode(prompt, chat=chat, system=system)
+        tokens = self.tokens(ids, self.default_tokens(ids) if max_tokens is None else max_tokens, sampling)
+        return text_pieces(tokens, self.tokenizer.decode, () if chat else ids)
+
+    def default_tokens(self, prompt: Sequence[int]) -> int:
+        """Return how many tokens follow a prompt unless the user says otherwise."""
+        room = self.context - len(prompt)
+        return min(DEFAULT_TOKENS, room) if room > 0 else DEFAULT_TOKENS
+
+    def encode(self, prompt: str, *, chat: bool, system: str = "") -> list[int]:
+        """Return the ids of a prompt. Raises ValueError."""
+        if not chat:
+            return self._encoder.text_ids(prompt)
+        turns = [{"role": "system", "content": system}] if system else []
+        return self.encode_turns([*turns, {"role": "user", "content": prompt}])
+
+    def encode_turns(self, turns: Sequence[dict[str, str]]) -> list[int]:
+        """Return the ids of a conversation that the model is to answer. Raises ValueError."""
+        return self._encoder.chat_ids(list(turns))
+
+    @cached_property
+    def _encoder(self) -> PromptEncoder:
+        return PromptEncoder(self.tokenizer)
+
+    def tokens(self, prompt: Sequence[int], max_tokens: int, sampling: Sampling | None = None) -> Iterator[int]:
+        """Yield the ids that follow, up to an end token, which is left out, or the end of a sliding window.
+
+        Raises ValueError.
+        """
+        ids = list(prompt)
+        window = self.config.sliding_window
+        sampling = sampling or Sampling()
+        if not ids:
+            raise ValueError("This tokenizer has no token with which a text begins, so the prompt cannot be empty.")
+        if max(ids) >= self.config.vocab_size:
+            raise ValueError(f"The prompt has the token {max(ids)}, which the model does not know.")
+        if 0 < window < len(ids):
+            raise ValueError(
+                f"The prompt has {len(ids):,} tokens, but the model attends only to {window:,}, and Tessera has no "
+                "sliding window: shorten it."
+            )
+        rule = rule_for(sampling)
+        if unknown := [token for token, _ in rule.bias if token >= self.config.vocab_size]:
+            raise ValueError(f"logit_bias has the token {unknown[0]}, which the model does not know.")
+        cache = KVCache()
+        cached = 0
+        for _ in range(min(max_tokens, window + 1 - len(ids)) if window else max_tokens):
+            if self._starts_anew(cached, len(ids)):
+                cache = KVCache()
+                logits_TV = self._head(self._whole_text(ids, cache)[-1:])
+            else:
+                for first in range(cached, len(ids), PROMPT_PIECE):
+                    logits_TV = self._logits(ids[: first + PROMPT_PIECE], first, cache)
+            cached = len(ids)
+            logits_1V = logits_TV[-1:].float()
+            penalize(logits_1V, [(0, rule, ids, len(prompt))] * rule.changes_logits)
+            (token,) = choose_tokens(logits_1V, [rule], [len(ids)])
+            if token == NOT_FINITE:
+                raise ValueError("The model computes values that are not finite: its training had diverged.")
+            if token in self.end_ids:
+                return
+            ids.append(token)
+            yield token
+
+    def scores(self, ids: Sequence[int], score_from: int) -> list[Score]:
+        """Return how likely each token from this position on is. The position must be 1 or more."""
+        cache = KVCache(self.config.sliding_window)
+        before = list(ids[:-1])
+        scores: list[Score] = []
+        x_TD = self._whole_text(before, cache) if self._starts_anew(0, len(before)) else None
+        for first in range(0, len(before), PROMPT_PIECE):
+            if x_TD is None:
+                logits_TV = self._logits(before[: first + PROMPT_PIECE], first, cache)
+            else:
+                logits_TV = self._head(x_TD[first : first + PROMPT_PIECE])
+            if tokens := ids[max(first + 1, score_from) : first + 1 + PROMPT_PIECE]:
+                table = score_table(logits_TV[-len(tokens) :], torch.tensor(tokens, device=logits_TV.device), 0)
+                scores += [read_score(row, 0) for row in table.tolist()]
+        return scores
+
+    def _starts_anew(self, cached: int, length: int) -> bool:
+        """Whether a text has to be computed in one pass, because its positions depend on its length.
+
+        As in transformers, a cache is rebuilt at the switch of LongRoPE, and kept where the change is gradual.
+        """
+        switch = self.config.length_switch
+        return switch is not None and cached <= switch.length < length and not (cached and switch.is_gradual)
+
+    def _whole_text(self, ids: list[int], cache: KVCache) -> Tensor:
+        """Return the head's input for all tokens of a text. Their logits together might not fit into memory."""
+        self._logits(ids[:1], 0, KVCache())  # gradual frequencies stay those of the longest text until a short one
+        return self._pass(self.module.hidden, ids, 0, cache)
+
+    @torch.no_grad()
+    def _head(self, x_TD: Tensor) -> Tensor:
+        assert self.module.head is not None
+        return self.module.head.forward(x_TD)
+
+    def _logits(self, ids: list[int], first: int, cache: KVCache) -> Tensor:
+        return self._pass(self.module, ids, first, cache)
+
+    @torch.no_grad()
+    def _pass(self, compute: Callable[[Tensor, KVCache], Tensor], ids: list[int], first: int, cache: KVCache) -> Tensor:
+        """Compute the tokens from `first` on; the cache has those before."""
+        device = next(self.module.parameters()).device
+        recent = torch.tensor([ids[max(0, first - 3) :]], device=device)  # the first is not used, as in training
+        hooks = [
+            self.module.layers[str(layer)].register_forward_hook(partial(_replace_channels, kept, recent[:, 1:]))
+            for layer, kept in self.kept.items()
+        ]
+        try:
+            with growing_attention():
+                return compute(recent[:, first - len(ids) :], cache)[0]
+        finally:
+            for hook in hooks:
+                hook.remove()
+
+
+def _replace_channels(kept: int, ids: Tensor, _block: nn.Module, _inputs: object, x_BTD: Tensor) -> Tensor:
+    """Do what `transform` does, except for its rounding, which depends on later tokens."""
+    _, tokens, width = x_BTD.shape
+    return torch.cat((x_BTD[..., :kept], filling(ids, width - kept)[:, -tokens:].to(x_BTD.dtype)), -1)
+
+
+def load_model(
+    source: str | SavedModel,
+    *,
+    trained: bool = True,
+    device: str = "cpu",
+    dtype: str = "fp32",
+    frozen: FrozenType | None = None,
+) -> TextModel:
+    """Load the model of a checkpoint. Raises ValueError.
+
+    Args:
+        source: the place of checkpoints, for the newest good one, or the result of `open_saved_model`.
+        trained: False for the pretrained model that the run has started from, with the run's tokenizer and template.
+        device: torch's name.
+        dtype: fp32 or bf16.
+        frozen: how the weights are held, as `model.frozen` says it. None: as in the training.
+    """
+    saved = open_saved_model(source) if isinstance(source, str) else source
+    if trained:
+        config = saved.required_base() if saved.model.lora_rank else saved.model
+        kept = {layer: one.kept for layer, one in saved.boundaries.items() if one.kept < one.width}
+    else:
+        config = dataclasses.replace(saved.required_base(), lora_rank=0, trained_tokens=[])
+        kept = {}
+    config = dataclasses.replace(config, adapter="", adapter_hash="")  # the checkpoint has newer values of it
+    module = _build(config, saved if trained else None, device, dtype, frozen)
+    return TextModel(module, config, saved.tokenizer, saved.end_ids, saved.is_chat, saved.context, kept)
+
+
+def load_pretrained(
+    source: str, *, device: str = "cpu", dtype: str = "fp32", frozen: FrozenType | None = None, base: str = ""
+) -> TextModel:
+    """Load a model in the format of transformers, from a folder or from the Hub. Raises ValueError.
+
+    If it is an adapter, `base` can say where the model is now that it belongs to.
+    """
+    if is_adapter_source(source):
+        model = {"pretrained": base, "adapter": source} if base else {"pretrained": source}
+        settings = load(layers=[verbatim({"model": model, "layout": {"stages": 1, "max_model_share": 1}})])
+        Adapter(source).check_fits(settings.model)
+        return _pretrained(
+            settings.model, ChatTokenizer(chosen_tokenizer(settings.data).parse()), device, dtype, frozen
+        )
+    revision = commit_of(source, "")
+    config = ModelConfig(pretrained=source, revision=revision, **pretrained_settings(source, revision))
+    return _pretrained(config, ChatTokenizer(read_tokenizer(source, revision).parse()), device, dtype, frozen)
+
+
+def _pretrained(
+    config: ModelConfig, tokenizer: ChatTokenizer, device: str, dtype: str, frozen: FrozenType | None
+) -> TextModel:
+    if config.adapter and (added := tokenizer.tokenizer.vocab_size - config.vocab_size) > 0:
+        config = dataclasses.replace(config, vocab_size=config.vocab_size + added, added_tokens=added)
+    ends = end_ids(config, tokenizer.stop_ids)
+    module = _build(config, None, device, dtype, frozen)
+    return TextModel(module, config, tokenizer, ends, tokenizer.has_own_template, config.max_positions)
+
+
+def _build(
+    config: ModelConfig, saved: SavedModel | None, device: str, dtype: str, frozen: FrozenType | None
+) -> StageModule:
+    """Build the whole model from a checkpoint, and what that lacks from the pretrained model."""
+    config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32", block_hash="")  # as it is now
+    if config.ends is not None:
+        config = dataclasses.replace(config, codec_ends=dataclasses.replace(config.ends, source_hash="").as_text())
+    if frozen and not config.published_4bit:
+        config = dataclasses.replace(config, frozen=frozen)
+    _check_device(config, device)
+    config = with_installed_transformers(config)
+
+    def value(name: str, shape: Sequence[int]) -> Tensor:
+        assert saved is not None
+        pieces = [*saved_tensor(saved, f"model.{name}", tuple(shape))]
+        return torch.from_numpy(np.concatenate(pieces, axis=None).reshape(shape))
+
+    try:
+        if saved is not None and not config.lora_rank:
+            return build_stage(config, whole_stage(config), 0, device, values=value).requires_grad_(False)
+        download_model(config)
+        module = build_stage(config, whole_stage(config), 0, device)
+        for name, parameter in module.named_parameters():
+            if saved is not None and parameter.requires_grad:
+                parameter.detach().copy_(value(name, parameter.shape))
+        return module.requires_grad_(False)
+    except torch.OutOfMemoryError:
+        raise ValueError(f"The model does not fit into the memory of {device}.") from None
+
+
+def _check_device(config: ModelConfig, device: str) -> None:
+    try:
+        torch.zeros(1, device=device).item()
+    except (RuntimeError, AssertionError, ImportError):
+        raise ValueError(f"This machine's torch has no device {device!r}. Use cpu, or cuda with a GPU.") from None
+    needed = weight_bytes(config, whole_stage(config), 2 if config.dtype == "bf16" else 4, on_gpu=False).total
+    free = available_memory()
+    if device == "cpu" and needed > free:
+        advice = "use a larger machine" if config.frozen == "nf4" else "--frozen nf4 needs less"
+        if (config.dtype, config.frozen) == ("fp32", "model"):
+            advice = f"--dtype bf16 needs half of it, and {advice}"
+        raise ValueError(f"The model needs {size(needed)} of memory, and {size(free)} are free: {advice}.")

@@ -1,0 +1,57 @@
+"""Shows samples as the model gets them, with the tokens that count in the loss marked."""
+
+from __future__ import annotations
+
+import json
+import sys
+from itertools import groupby
+
+import numpy as np
+from rich.console import Console
+from rich.text import Text
+
+from actors.interface.counted_tokens import plain_ids
+from orchestrator.artifacts.export.text_stream import without_control_codes
+from orchestrator.data.samples.source import CorpusTokens, MixedTokens
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.id_store import Tokens
+
+OPENS = "⟦"
+CLOSES = "⟧"
+
+
+def show_samples(
+    source: CorpusTokens | MixedTokens, count: int, console: Console, *, held_out: bool = False, as_json: bool = False
+) -> None:
+    """Print the first samples of a source."""
+    found = source.description
+    tokenizer = ChatTokenizer(source.tokenizer)
+    sample = source.validation_sample if held_out else source.train_sample
+    for number in range(count):
+        ids = _without_padding(sample(number))
+        runs = [(bool(counts), list(run)) for counts, run in groupby(ids, lambda token: token >= 0)]
+        texts = [(counts, tokenizer.decode(plain_ids(np.array(run)), special=True)) for counts, run in runs]
+        if as_json:
+            shown = {"ids": plain_ids(ids).tolist(), "counted": (ids >= 0).tolist()}
+            sys.stdout.write(json.dumps(shown | {"text": tokenizer.decode(plain_ids(ids), special=True)}) + "\n")
+            continue
+        name = (
+            f"Pair {number // 2 + 1}, {('chosen', 'rejected')[number % 2]}"
+            if found.has_pairs
+            else f"Sample {number + 1}"
+        )
+        console.print(
+            Text(f"\n{name}: {len(ids):,} tokens, of which the {(ids >= 0).sum():,} in {OPENS} {CLOSES} count", "bold")
+        )
+        parts = (
+            (f"{OPENS}{without_control_codes(text)}{CLOSES}", "green") if counts else without_control_codes(text)
+            for counts, text in texts
+        )
+        console.print(Text.assemble(*parts), soft_wrap=True)
+
+
+def _without_padding(sample: Tokens) -> Tokens:
+    """Return a sample up to its last counted token. Nothing predicts the first one, so that never counts."""
+    ids = np.array(sample[: int(np.flatnonzero(sample >= 0).max(initial=0)) + 1], np.int32)
+    ids[:1] = ~plain_ids(ids[:1])
+    return ids

@@ -1,0 +1,213 @@
+"""The tensors of an export, under the names of transformers and peft: from the checkpoint, or merged with the base."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+
+import numpy as np
+
+from checkpoint.format.errors import DivergedError
+from checkpoint.format.slices import TensorSlice
+from orchestrator.artifacts.export.safetensors_files import (
+    Floats,
+    Weight,
+    narrowed,
+    row_ranges,
+    weights_of,
+    widened,
+)
+from orchestrator.artifacts.export.saved_model import SavedModel
+from orchestrator.artifacts.export.stored_forms import as_stored, buffer_types
+from orchestrator.artifacts.export.token_rows import row_adapter, with_changed_rows
+from orchestrator.artifacts.saved.whole_download import download_model
+from sharding.architecture import Stored
+from sharding.config import ModelConfig
+from sharding.plan.partition import whole_stage
+from sharding.pretrained.files import WeightFiles
+from sharding.pretrained.hub import PretrainedError, cached_file, is_folder
+from sharding.pretrained.model_tensors import ModelTensors
+from sharding.pretrained.names import EMBEDDING, HEAD, is_adapter
+from sharding.pretrained.stage_tensors import (
+    parameter_shapes,
+    required_tensor,
+    stage_places,
+    stored_names,
+    stored_place,
+    table_names,
+)
+from sharding.pretrained.stored import stored_tensors
+
+ORIGINAL = "original"
+"""The value that, in the place of a type, gives each tensor the type that it has in the pretrained model."""
+
+
+def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterator[Floats]:
+    """Yield the pieces of a tensor of the checkpoint. Raises CheckpointError."""
+    whole = TensorSlice(name, "float32", shape, (0,) * len(shape), shape)
+    pieces = [whole.take_rows(rows.start, rows.stop) for rows in row_ranges(shape or (1,))]
+    for values in saved.reader.read_arrays(pieces):
+        if not np.isfinite(values).all():
+            raise DivergedError(name)
+        yield values
+
+
+def trained_weight(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Weight:
+    """Return a parameter of the checkpoint, by our name for it."""
+    return Weight(
+        stored_place(saved.model, name, shape).name,
+        shape,
+        "float32",
+        lambda: saved_tensor(saved, f"model.{name}", shape),
+    )
+
+
+def adapter_weights(saved: SavedModel) -> list[Weight]:
+    """Return LoRA's matrices."""
+    shapes = parameter_shapes(saved.model, whole_stage(saved.model))
+    weights = [trained_weight(saved, name, one) for name, one in shapes.items() if is_adapter(name)]
+    for end, module in modules_with_rows(saved.model).items():
+        rows = saved.model.vocab_size, saved.model.trained_tokens, _changed_rows(saved, end)
+        weights += row_adapter(module, *rows, is_embedding=end == "embedding")
+    return weights
+
+
+def modules_with_rows(model: ModelConfig) -> dict[str, str]:
+    """Return transformers' names of the embedding and the head by ours, if some of their rows are trained."""
+    paths = [one.path for one in model.generic.tables] if model.generic else [EMBEDDING, HEAD]
+    ends = zip(("embedding", "head"), paths, strict=True)
+    return {end: path.removesuffix(".weight") for end, path in ends if model.trained_tokens}
+
+
+def _changed_rows(saved: SavedModel, end: str) -> Floats:
+    width = parameter_shapes(saved.model, whole_stage(saved.model))[f"{end}.weight"][1]
+    return np.concatenate([*saved_tensor(saved, f"model.{end}.token_rows", (len(saved.model.trained_tokens), width))])
+
+
+def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
+    """Return the tensors of the whole model, with any adapters merged, and whether its head is its embedding.
+
+    Without a `dtype`, they have the types of the pretrained model if that loses nothing, and else fp32.
+    Raises CheckpointError, PretrainedError.
+    """
+    model = saved.model
+    original = _original(saved)
+    shapes = parameter_shapes(model, whole_stage(model))
+    places = stage_places(model, whole_stage(model))
+    grouped: dict[str, list[str]] = {}
+    for name, place in places.items():
+        grouped.setdefault(place.name, []).append(name)
+    weights: dict[str, Weight] = {}
+    for stored, names in grouped.items():
+        place = places[names[0]]
+        if model.lora_rank:
+            weights[stored] = _merged(saved, names[0], _frozen(model, original, place), shapes)
+        else:
+            weights[stored] = as_stored([trained_weight(saved, name, shapes[name]) for name in names], place)
+    embedding, head = table_names(model)
+    is_tied = model.tie_embeddings and _are_equal(weights[embedding], weights[head])
+    if is_tied and head not in original:
+        del weights[head]
+    if model.generic:  # its config also names the parts that no stage has, such as an encoder of images
+        weights |= {name: one for name, one in original.items() if name not in weights}
+    buffers = buffer_types(model, places, original)
+    typed = _in_type(saved, [one for name, one in weights.items() if name not in buffers], dtype, original)
+    return [*typed, *(dataclasses.replace(weights[name], dtype=one) for name, one in buffers.items())], is_tied
+
+
+def _original(saved: SavedModel) -> dict[str, Weight]:
+    """Return the tensors of the pretrained model, if the export needs them or this machine has them anyway."""
+    if saved.model.lora_rank or (saved.model.generic and saved.model.generic.has_towers):
+        download_model(saved.required_base())
+        original = _base_weights(saved.required_base())
+        return original | _with_added_rows(saved.required_base(), original)
+    return _base_weights(saved.base) if saved.base is not None and _is_here(saved.base) else {}
+
+
+def _in_type(saved: SavedModel, weights: list[Weight], dtype: str, original: dict[str, Weight]) -> list[Weight]:
+    model = saved.model
+    if dtype == ORIGINAL:
+        if not model.is_pretrained:
+            raise PretrainedError("This model has not started from a pretrained one. Leave --dtype original out.")
+        original = original or _base_weights(saved.required_base())
+        usual = max(original.values(), key=lambda one: one.nbytes)  # for a head that was tied
+        return [dataclasses.replace(one, dtype=original.get(one.name, usual).dtype) for one in weights]
+    if dtype:
+        return _typed(weights, dtype)
+    candidates = [_typed(weights, one) for one in ("bfloat16", "float16") if model.pretrained_hash]
+    if original:
+        candidates = [[dataclasses.replace(one, dtype=original.get(one.name, one).dtype) for one in weights]]
+    return next((one for one in candidates if all(map(_is_exact, one))), _typed(weights, "float32"))
+
+
+def _typed(weights: Sequence[Weight], dtype: str) -> list[Weight]:
+    return [dataclasses.replace(one, dtype=dtype) for one in weights]
+
+
+def _is_exact(weight: Weight) -> bool:
+    pieces = () if weight.dtype == "float32" else weight.pieces()
+    return all(np.array_equal(widened(narrowed(piece, weight.dtype)), piece) for piece in pieces)
+
+
+def _are_equal(first: Weight, second: Weight) -> bool:
+    return all(np.array_equal(*pair) for pair in zip(first.pieces(), second.pieces(), strict=True))
+
+
+def _is_here(base: ModelConfig) -> bool:
+    """Whether this machine has a model's weights. They are not downloaded only to see their types."""
+    if is_folder(base.pretrained):
+        return True
+    if cached_file(base.pretrained, base.revision, "config.json") is None:
+        return False
+    names = WeightFiles.of(base.pretrained, base.revision).names
+    return all(cached_file(base.pretrained, base.revision, name) for name in names)
+
+
+def _base_weights(base: ModelConfig) -> dict[str, Weight]:
+    files = WeightFiles.of(base.pretrained, base.revision)
+    pin = "" if is_folder(base.pretrained) else base.pretrained_hash  # `locate_base` has compared a folder
+    paths = [files.verified(file, pin) for file in files.names]
+    return weights_of({name: one for path in paths for name, one in stored_tensors(path).items()})
+
+
+def _with_added_rows(base: ModelConfig, original: dict[str, Weight]) -> dict[str, Weight]:
+    """Return the stored embedding and head with the rows of `model.added_tokens`, as the stages had them."""
+
+    def extended(weight: Weight) -> Weight:
+        shape = (base.vocab_size, *weight.shape[1:])
+        table = required_tensor(base, ModelTensors(base).find, weight.name, shape)
+        return dataclasses.replace(weight, shape=shape, pieces=lambda: map(table.floats, row_ranges(shape)))
+
+    return {name: extended(original[name]) for name in table_names(base) if base.added_tokens and name in original}
+
+
+def _frozen(model: ModelConfig, original: dict[str, Weight], place: Stored) -> Weight:
+    wanted = place.name
+    shape = place.shape
+    found = next((original[one] for one in stored_names(model, wanted) if one in original), None)
+    if found is None or found.shape != shape:
+        raise PretrainedError(f"The model {model.pretrained} has no tensor {wanted} of shape {shape}.")
+    return dataclasses.replace(found, name=wanted)
+
+
+def _merged(saved: SavedModel, name: str, frozen: Weight, shapes: Mapping[str, tuple[int, ...]]) -> Weight:
+    """Return W + alpha / rank * B A if the matrix has an adapter."""
+    model = saved.model
+    layer = name.removesuffix(".weight")
+    if layer in modules_with_rows(model):
+        return with_changed_rows(frozen, model.trained_tokens, _changed_rows(saved, layer))
+    if f"{layer}.lora_A.weight" not in shapes:
+        return frozen
+    outputs, inputs = shapes[name]
+    rank = model.lora_rank
+
+    def pieces() -> Iterator[Floats]:
+        down = np.concatenate([*saved_tensor(saved, f"model.{layer}.lora_A.weight", (rank, inputs))])
+        up = np.concatenate([*saved_tensor(saved, f"model.{layer}.lora_B.weight", (outputs, rank))])
+        if stored_place(model, name, shapes[name]).transposed:
+            up, down = down.T, up.T
+        for rows, values in zip(row_ranges(frozen.shape), frozen.pieces(), strict=True):
+            change = up[rows.start : rows.stop] @ down * np.float32(model.lora_alpha / rank)
+            yield np.where(change == 0, values, values + change)  # adding 0 would change the sign of -0
+
+    return dataclasses.replace(frozen, pieces=pieces)

@@ -1,0 +1,78 @@
+"""Finds the best checkpoint of a training run, which its newest manifest names."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId
+from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.changed_settings import (
+    has_earlier_invitation,
+    is_same_corpus,
+    saved_settings,
+    validation_of,
+)
+from orchestrator.config.run_config import RunConfig
+
+VALIDATION_SETTINGS = ("seed", "microbatch_size", "validation_microbatches")
+"""The settings of `train` that choose the samples of a validation, unless a resume has kept the earlier ones."""
+
+
+def best_checkpoint(
+    store: Store, newest: Manifest, doubt: Callable[[Manifest], Exception | None], skip: Collection[CheckpointId]
+) -> tuple[Manifest, list[CatalogEntry]]:
+    """Return the best checkpoint. If it cannot be used, return the newest one and an entry that says why.
+
+    `doubt` returns why a manifest may be forged, and `skip` has those that turned out to be damaged. Raises StoreError.
+    """
+    id = newest.best.checkpoint if newest.best else None
+    if id is None or id == newest.id or id in skip:
+        return newest, []
+    problem = "it is not in this folder. If the run has resumed from another folder, name that one."
+    if id in checkpoint_ids(store):
+        found = inspect(store, id)
+        if found.manifest is None or found.state is not CheckpointState.GOOD:
+            problem = found.problems[0] if found.problems else f"it is {found.state.value}."
+        elif not (problem := str(doubt(found.manifest) or "")):
+            return found.manifest, []
+    return newest, [CatalogEntry(id, CheckpointState.DAMAGED, None, (f"it is the best checkpoint, but {problem}",))]
+
+
+def resumed_best(manifest: Manifest, config: RunConfig) -> str:
+    """Return `checkpoint.resumed_best` of a run that resumes from this checkpoint."""
+    best = manifest.best
+    if best is None or not (config.train.tracks_best and config.site.trains) or why_not_comparable(manifest, config):
+        return ""
+    return json.dumps(replace(best, last_commit=0).to_json())
+
+
+def why_not_comparable(manifest: Manifest, config: RunConfig) -> str:
+    """Return the cause if the run's validation losses cannot be compared with those of a checkpoint's run."""
+    if not is_same_corpus(manifest, config):
+        return "other data"
+    saved = saved_settings(manifest)
+    train = config.train
+    changed = [name for name in VALIDATION_SETTINGS if saved.get("train", {}).get(name) != getattr(train, name)]
+    is_as_released = has_earlier_invitation(config)
+    if changed and saved and train.objective == "next-token" and not is_as_released:
+        before = validation_of(saved["train"])
+        if (before.validation_samples, before.validation_seed) == (train.validation_samples, train.validation_seed):
+            changed = []
+    if changed:
+        return f"another train.{changed[0]}"
+    other = "" if is_as_released else other_context(manifest, config)
+    return other and f"another {other}"
+
+
+def other_context(manifest: Manifest, config: RunConfig) -> str:
+    """Return a changed setting by which tokens see other text before them than in a checkpoint's run, if any."""
+    saved = saved_settings(manifest)
+    for section, name in (("train", "seq_len"), ("model", "mask_documents"), ("model", "separator_id")):
+        now = getattr(getattr(config, section), name)
+        if saved.get(section, {}).get(name, now) != now and (name != "separator_id" or config.model.mask_documents):
+            return f"{section}.{name}"
+    return ""

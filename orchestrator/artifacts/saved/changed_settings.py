@@ -1,0 +1,515 @@
+"""Compares the settings of a run with those of the run that wrote the checkpoint from which it resumes."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import lru_cache
+from operator import attrgetter
+from typing import Any
+
+from omegaconf import OmegaConf
+
+from actors.run_events.driver import SettingChanged
+from checkpoint.format.manifest import CHANGES, LEVEL, Manifest
+from orchestrator.artifacts.saved import format_1
+from orchestrator.artifacts.saved.saved_tokenizer import advice
+from orchestrator.config.loading import as_dict
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.started_model import ROSTER
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.errors import DataError
+from orchestrator.data.fingerprint import has_other_ids, has_same_samples, has_same_tokens, holds_out
+from orchestrator.data.samples.mix import shares_of
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.migrations.setting_names import with_new_names
+from orchestrator.migrations.stored_settings import completed_sections
+from sharding.architecture import parse_architecture
+from sharding.codec_ends import parse_codec_ends
+from sharding.codecs.formats import codec_method
+from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
+from sharding.plan.lr_schedule import learning_rate
+from sharding.plan.presets import adapted_matrices
+from sharding.plan.steering import CHECKPOINT_INTERVAL, History, StepSettings
+from sharding.train_config import TrainConfig
+
+Settings = dict[str, dict[str, Any]]
+"""Section -> setting -> value."""
+
+EQUAL = (
+    ("model", "block"),
+    ("model", "family"),
+    ("model", "hidden_size"),
+    ("model", "num_layers"),
+    ("model", "num_heads"),
+    ("model", "num_kv_heads"),
+    ("model", "intermediate_size"),
+    ("model", "head_dim"),
+    ("model", "lora_rank"),
+    ("model", "lora_targets"),
+    ("train", "seq_len"),
+    ("model", "vocab_size"),
+)
+"""Without these, the parameters do not fit the model, or the samples that were trained are unknown."""
+SCHEDULE = "the learning rate follows the schedule of these settings from now on"
+JUMP = 1.5
+"""The factor by which the learning rate may rise at a resume before a new warm-up is advised."""
+OTHER_VALUE = "the model computes with another value than it was trained with"
+POSITIONS = "the model sees positions otherwise than it was trained with, so the loss may rise until it has adapted"
+LONGER_ROWS = "the longer rows are made of the text that this epoch has not read yet"
+OTHER_ROWS = " Other data allow any length, and the same plain text with the same split allows a greater one."
+NEW_STATE = "the optimizer begins without its averages"
+MEANINGS = {
+    ("model", "block_hash"): "the source of model.block has changed, and its parameters go on with the new one",
+    ("codec", "source_hash"): "the source of the custom codec has changed, and the run goes on with the new one",
+    ("codec", "options"): "the custom codec uses them from now on",
+    (
+        "optimizer",
+        "source_hash",
+    ): "the source of the optimizer has changed, and the run goes on with the new one",
+    ("averaging", "outer_hash"): "the source of the outer optimizer has changed, and the run goes on with the new one",
+    ("model", "transformers_version"): "the layers are computed by another version of transformers",
+    ("model", "block_options"): OTHER_VALUE,
+    ("model", "rope_theta"): OTHER_VALUE,
+    ("model", "norm_eps"): OTHER_VALUE,
+    ("model", "rope_scaling"): POSITIONS,
+    ("model", "rope_factor"): POSITIONS,
+    ("model", "rope_original_positions"): POSITIONS,
+    ("model", "rope_low_freq_factor"): POSITIONS,
+    ("model", "rope_high_freq_factor"): POSITIONS,
+    ("model", "pretrained_hash"): "all weights come from the checkpoint, and none from the files of model.pretrained",
+    ("model", "frozen"): "the adapters go on with frozen weights that are rounded otherwise, so the loss may change",
+    ("model", "dtype"): "the parameters are converted",
+    ("model", "mask_documents"): "tokens see other contexts than before, so losses are not comparable",
+    ("model", "subspace"): "further channels learn from now on",
+    ("train", "z_loss"): "the gradient has this weight of the z-loss from now on",
+    ("optimizer", "name"): NEW_STATE,
+    ("optimizer", "description"): "",
+    ("optimizer", "lr"): SCHEDULE,
+    ("optimizer", "schedule"): SCHEDULE,
+    ("optimizer", "warmup_steps"): SCHEDULE,
+    ("optimizer", "min_lr_ratio"): SCHEDULE,
+    ("optimizer", "decay_start"): SCHEDULE,
+    ("optimizer", "schedule_start"): SCHEDULE,
+    ("train", "seed"): "the samples come in another order, so some are repeated in this epoch and others left out",
+}
+"""What it means to resume with another value."""
+BOUNDARIES = {
+    ("layout", "stages"),
+    ("layout", "layers_per_stage"),
+    ("codec", "name"),
+    ("codec", "ratio"),
+    ("codec", "overrides"),
+}
+"""The settings that say where and how `transform` changes activations."""
+_WIRE = ("name", "forward", "backward", "block_size", "ratio", "dtype", "overrides", "bits", "rotate", "predicted_ids")
+"""The settings of `codec` that say what arrives at the next stage."""
+_OTHER_VALIDATION = "the training goes on with its next sample, but validation losses are not comparable"
+OPTIMIZER_MEANING = "the optimizer uses it from now on"
+
+
+def saved_settings(manifest: Manifest) -> Settings:
+    """Return the settings of the run that wrote a checkpoint, by today's names, if they can be read."""
+    found = copy.deepcopy(_parsed(manifest.config))
+    sections = found if isinstance(found, dict) else {}
+    stored = {str(name): values for name, values in sections.items() if isinstance(values, dict)}
+    if manifest.version == 1 and stored:
+        stored = with_new_names(stored) | {"codec": {"name": "dense"}}
+        if stored.get("data", {}).get("tokenizer") == "bytes":
+            stored["data"]["tokenizer_hash"] = "bytes"
+    return completed_sections(stored) if stored else {}
+
+
+@lru_cache(maxsize=16)
+def _parsed(config: str) -> object:
+    try:
+        return OmegaConf.to_container(OmegaConf.create(config))
+    except Exception:  # neither yaml nor omegaconf has a common exception
+        return None
+
+
+def samples_per_step(train: dict[str, Any]) -> int:
+    """Return the samples of a step from the `train` section of a config; 0 if it lacks them."""
+    return int(train.get("num_microbatches", 0)) * int(train.get("microbatch_size", 0))
+
+
+def is_same_corpus(manifest: Manifest, config: RunConfig) -> bool:
+    """Whether the run has the samples of the checkpoint's run: corpus, tokenizer and held-out part are the same."""
+    before = manifest.data_position.get("fingerprint")
+    now = config.data.fingerprint
+    if not before or not now or before == now:
+        return True
+    if manifest.version == 1:
+        return format_1.has_fingerprint(config.data, config.train.seq_len, str(before))
+    return has_same_samples(str(before), now) and not _has_other_tokens(manifest, config)
+
+
+def has_same_training_samples(manifest: Manifest, config: RunConfig) -> bool:
+    """Whether the run trains on the samples of the checkpoint's run, although `data.validation` may differ.
+
+    One hash covers the division into samples and the validation, so the settings have to tell them apart. That also
+    works at a site without the corpus. Pairs are scored with their validation; see `has_other_validation`.
+    """
+    if is_same_corpus(manifest, config):
+        return True
+    return not config.train.has_pairs and has_other_validation(manifest, config)
+
+
+def has_other_validation(manifest: Manifest, config: RunConfig) -> bool:
+    """Whether data that are not those of the checkpoint's run differ from them only in `data.validation`."""
+    if manifest.version == 1 or _has_other_tokens(manifest, config) or has_earlier_invitation(config):
+        return False
+    saved = saved_settings(manifest)
+    if not saved or saved["train"]["objective"] != config.train.objective:
+        return False
+    before = saved["data"]
+    now = as_dict(config)["data"]
+    length = with_saved_rows(manifest, config.train).row_lengths[0]
+    is_cut_alike = length == config.train.row_lengths[0] and before["packing"] == now["packing"]
+    if config.train.teaches:  # it has no weights, and holds out no share
+        return is_cut_alike and saved["train"]["similar_questions"] == config.train.similar_questions
+    return (
+        is_cut_alike
+        and _has_same_weights(before["mix"], now["mix"])
+        and saved_holdout(manifest) == _holdout(now, config.data.fingerprint, length)
+        and bool(before["validation"] or now["validation"] or now["earlier_holdout"])
+    )
+
+
+def saved_holdout(manifest: Manifest) -> float:
+    """Return the fraction of its corpus on which a checkpoint's run has not trained. Raises KeyError."""
+    length = with_saved_rows(manifest, TrainConfig()).row_lengths[0]
+    return _holdout(saved_settings(manifest)["data"], str(manifest.data_position["fingerprint"]), length)
+
+
+def _holdout(data: dict[str, Any], fingerprint: str, length: int) -> float:
+    """A member without the corpus may lack `data.validation`, but the fingerprint of a single source shows it."""
+    is_bare = data.get("source") == NO_CORPUS and not data["mix"]
+    has_validation = data["validation"] or (is_bare and not holds_out(fingerprint, length, data["holdout"]))
+    return float(data["earlier_holdout"] if has_validation else data["holdout"])
+
+
+def _has_same_weights(before: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
+    """Whether two mixes of the same corpora give each the same share. Folders may have moved, or got other names."""
+    if len(before) < 2 and len(now) < 2:
+        return True
+    names = [[str(one["source"]).rstrip("/").rpartition("/")[2] for one in mix] for mix in (before, now)]
+    shares = [shares_of([one["weight"] for one in mix]) for mix in (before, now)]
+    if sorted(names[0]) != sorted(names[1]) or names[0] == names[1]:
+        return shares[0] == shares[1]
+    return sorted(zip(names[0], shares[0], strict=True)) == sorted(zip(names[1], shares[1], strict=True))
+
+
+def has_earlier_invitation(config: RunConfig) -> bool:
+    """Whether a release before 0.12.0 has invited to the run. Its sites sign the start as that release chooses it."""
+    if not config.site.is_invited or config.checkpoint.is_of_club:  # its notice has the start
+        return False
+    with contextlib.suppress(OSError, ValueError, TypeError):  # reading the invitation says what is wrong with it
+        return LEVEL not in json.loads((config.site.folder / ROSTER).read_bytes())
+    return False
+
+
+def with_saved_rows(manifest: Manifest, train: TrainConfig) -> TrainConfig:
+    """Return the settings with the checkpoint's length of rows, and its earlier ones. Raises KeyError."""
+    saved = saved_settings(manifest)["train"]
+    return replace(train, seq_len=int(saved["seq_len"]), earlier_rows=saved.get("earlier_rows", ""))
+
+
+def next_sample(manifest: Manifest, config: RunConfig) -> int:
+    """Return the number of the first sample that was not trained on before the checkpoint; 0 in another corpus.
+
+    With format 1 it is the same number in any corpus, as in its release, so sites without the corpus agree on it.
+    """
+    if manifest.version > 1 and not has_same_training_samples(manifest, config):
+        return 0
+    samples = manifest.data_position.get("samples")
+    if isinstance(samples, int):
+        return samples
+    batch = samples_per_step(saved_settings(manifest).get("train", {})) or samples_per_step(vars(config.train))
+    return manifest.id.commit * batch  # format 1 does not have the number of samples
+
+
+def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingChanged]:
+    """Yield each setting that differs from the checkpoint's run, with what that means.
+
+    Raises ConfigError for a setting that must be the same.
+    """
+    # folders may have moved
+    before = shareable(saved_settings(manifest))
+    now = shareable(as_dict(config))
+    _check_frozen_weights(manifest, before.get("model", {}), config.model)
+    _check_architecture(manifest, before.get("model", {}), config.model)
+    _check_subspace(manifest, before.get("model", {}).get("subspace", 0), config.model)
+    _check_tokenizer(manifest, before, config)
+    _check_codec_ends(manifest, before, config.model)
+    for section, key in EQUAL:
+        old = before.get(section, {}).get(key)
+        new = now[section][key]
+        if key == "seq_len" and _has_other_tokens(manifest, config):  # no sample of them was trained yet
+            continue
+        if key == "seq_len" and config.train.row_lengths[-2:] == (old, new) and new > old:
+            yield SettingChanged("train.seq_len", str(old), str(new), LONGER_ROWS)
+            continue
+        if old is not None and old != new and not _means_the_same(config.model, key, old):
+            raise ConfigError(
+                f"checkpoint.resume: {section}.{key}={new}, but checkpoint {manifest.id.folder} was written with "
+                f"{section}.{key}={old}. Set it to {old}, or start a new run without checkpoint.resume."
+                + (OTHER_ROWS if key == "seq_len" else "")
+            )
+    if before.get("model", {}).get("block_sizes", config.model.block_sizes) != config.model.block_sizes:
+        raise ConfigError(
+            f"checkpoint.resume: the block {config.model.block!r} has other parameters than in checkpoint "
+            f"{manifest.id.folder}, which has model.block_options={before['model']['block_options']}."
+        )
+    if manifest.version == 1 and config.data.fingerprint:
+        format_1.check_trained_tokenizer(config, before.get("data", {}))
+    for section in ("model", "optimizer", "train", "layout", "codec", "averaging"):
+        for key, old in before.get(section, {}).items():
+            new = now[section].get(key, old)
+            if new != old and (meaning := _meaning(section, key, before, now)):
+                meaning += _rates(manifest, before, config) if meaning == SCHEDULE else ""
+                yield SettingChanged(f"{section}.{key}", str(old), str(new), meaning)
+    yield from _lost_states(before, now)
+    if not has_same_training_samples(manifest, config):
+        data = before.get("data", {})
+        if _has_other_tokens(manifest, config):  # the validation is not to blame
+            data = data | {"validation": now["data"]["validation"]}
+        yield _changed_corpus(data, now["data"], next_sample(manifest, config))
+    elif not is_same_corpus(manifest, config):
+        old = before["data"]["validation"]
+        new = now["data"]["validation"]
+        meaning = _OTHER_VALIDATION if old != new else f"its content has changed; {_OTHER_VALIDATION}"
+        yield SettingChanged("data.validation", old, new, meaning)
+
+
+def _state_of(description: Any) -> list[Any]:
+    """Return what a custom optimizer's description says of the entries and the size of its state."""
+    return [description.get(key) for key in ("state_layout", "hidden_state", "other_state")]
+
+
+def _lost_states(before: Settings, now: Settings) -> Iterator[SettingChanged]:
+    """Yield the changes after which the state of an outer or a custom optimizer no longer fits."""
+    for section, name, options, description in (
+        ("optimizer", "name", "options", "description"),
+        ("averaging", "outer_optimizer", "outer_options", "outer_description"),
+    ):
+        old = {"outer_optimizer": AveragingConfig.outer_optimizer} | before.get(section, {})
+        new = now[section]
+        if old.get(name) != new[name]:
+            if (section, name) not in MEANINGS:
+                yield SettingChanged(f"{section}.{name}", str(old[name]), new[name], NEW_STATE)
+        elif _state_of(old.get(description, {})) != _state_of(new[description]):
+            meaning = "where its state now has other entries or sizes, the optimizer begins without it"
+            yield SettingChanged(f"{section}.{options}", str(old.get(options)), str(new[options]), meaning)
+
+
+def _rates(manifest: Manifest, before: Settings, config: RunConfig) -> str:
+    """Return the end of a sentence with the last learning rate before the checkpoint and the first one after it."""
+    try:
+        steered = History.from_text(str(manifest.data_position.get(CHANGES, ""))).values
+        steered.pop(CHECKPOINT_INTERVAL, None)  # it is in none of the sections below
+        stored = {key: value for key, value in before["optimizer"].items() if hasattr(config.optimizer, key)}
+        train = replace(config.train, steps=before["train"]["steps"])
+        old = StepSettings(OptimizerConfig(**stored), train, config.averaging)
+        new = StepSettings(config.optimizer, config.train, config.averaging)
+        # What `tessera set` has changed stays in force, unless the config has been edited there.
+        kept = {key: value for key, value in steered.items() if attrgetter(key)(old) == attrgetter(key)(new)}
+        old = old.with_values(steered)
+        new = new.with_values(kept)
+        updates = config.codec_steps.updates_before(manifest.id.commit)
+        was = learning_rate(old.optimizer, max(0, updates - 1), old.train.steps)
+        will_be = learning_rate(new.optimizer, updates, new.train.steps)
+    except (ValueError, LookupError, TypeError):  # the checkpoint's config is damaged
+        return ""
+    if will_be <= JUMP * was or new.optimizer.schedule_start == updates:
+        return f", and goes from {was:.3g} to {will_be:.3g}"
+    return f", and jumps from {was:.3g} to {will_be:.3g}; optimizer.schedule_start={updates} would warm it up again"
+
+
+def _has_other_tokens(manifest: Manifest, config: RunConfig) -> bool:
+    before = str(manifest.data_position.get("fingerprint", ""))
+    now = config.data.fingerprint
+    if manifest.version == 1 or not (before and now):
+        return False
+    has_other_files = has_other_ids(before, now, config.data.tokenizer_hash) and not has_earlier_invitation(config)
+    return has_other_files or not has_same_tokens(before, now)
+
+
+def _means_the_same(model: ModelConfig, key: str, old: Any) -> bool:
+    """Whether another value of a setting gives the same parameters."""
+    if key == "lora_targets":
+        return adapted_matrices(replace(model, lora_targets=old)) == adapted_matrices(model)
+    return key == "head_dim" and replace(model, head_dim=old).head_size == model.head_size
+
+
+def _check_architecture(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:
+    """The two implementations have other names for their parameters, and so may two versions of transformers."""
+    old = parse_architecture(text) if (text := before.get("architecture")) else None
+    new = model.generic
+    if (old and (old.model_type, old.kinds, old.layers)) != (new and (new.model_type, new.kinds, new.layers)):
+        what = (
+            f"{old.model_type} in transformers {before.get('transformers_version')}" if old else "the built-in decoder"
+        )
+        raise ConfigError(
+            f"checkpoint.resume: checkpoint {manifest.id.folder} has other layers, those of {what}. Use the same "
+            f"model, with model.implementation={before.get('implementation', 'auto')}."
+        )
+
+
+def _check_codec_ends(manifest: Manifest, before: Settings, model: ModelConfig) -> None:
+    """The sender and the receiver of a custom codec are layers of the model, at the boundaries that it had."""
+    text = before.get("model", {}).get("codec_ends")
+    old = parse_codec_ends(text) if text else None
+    new = model.ends
+    if old is None and new is not None:
+        raise ConfigError(
+            f"checkpoint.resume: the codec {new.codec!r} has a sender or a receiver, for which checkpoint "
+            f"{manifest.id.folder} has no parameters. Use another codec, or start a new run without checkpoint.resume."
+        )
+    if old is not None and (new is None or old != replace(new, source_hash=old.source_hash, options=old.options)):
+        raise ConfigError(
+            f"checkpoint.resume: checkpoint {manifest.id.folder} has parameters of the codec {old.codec!r} with "
+            f"codec.options={old.options}, after the layers {list(old.layers)}. Use that codec with the same stages."
+        )
+
+
+def _check_subspace(manifest: Manifest, old: int, model: ModelConfig) -> None:
+    """A subspace can be widened or given up. A narrower one would lose what the other channels have learned."""
+    if model.subspace and model.subspace < (old or model.hidden_size):
+        raise ConfigError(
+            f"checkpoint.resume: model.subspace={model.subspace}, but checkpoint {manifest.id.folder} has learned in "
+            f"{old or 'all'} channels. Set model.subspace={old}, or start a new run without checkpoint.resume."
+        )
+
+
+def _check_frozen_weights(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:
+    """Raise ConfigError if adapters would get other frozen weights than they were trained with."""
+    old, source, revision = (before.get(key) for key in ("pretrained_hash", "pretrained", "revision"))
+    if not (before.get("lora_rank") and model.lora_rank and old) or model.pretrained_hash in ("", old):
+        return
+    remedy = "Set model.pretrained to the model that it has started from" + (f" ({source})" if source else "")
+    if source and revision:
+        remedy = f"Set model.pretrained={source} model.revision={revision}"
+    raise ConfigError(
+        f"checkpoint.resume: model.pretrained={model.pretrained} has other weights than those for which the adapters "
+        f"of checkpoint {manifest.id.folder} were trained. {remedy}, or start a new run without checkpoint.resume."
+    )
+
+
+def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
+    """Return what a changed setting means for the training; empty if it means nothing."""
+    if section == "train" and key in ("num_microbatches", "microbatch_size", "validation_microbatches", "seed"):
+        return _about_samples(key, before["train"], now["train"])
+    if (section, key) == ("model", "separator_id"):
+        return _about_separator(before["model"], now["model"])
+    if section == "averaging" and key not in ("outer_hash", "outer_optimizer", "outer_description"):
+        return _about_averaging(key, now["averaging"])
+    if (section, key) == ("model", "lora_alpha") and now["model"]["lora_rank"]:
+        return f"what the adapters have learnt is multiplied by {now['model'][key] / before['model'][key]:.3g} at once"
+    if (section, key) == ("train", "steps"):
+        return SCHEDULE if now["optimizer"]["schedule"] != "constant" else ""
+    if (section, key) in BOUNDARIES and (now["model"].get("pretrained") or now["model"].get("pretrained_hash")):
+        return "with `transform` above 4x, new boundaries are calibrated first" if _transforms(now) else ""
+    if (section, key) in BOUNDARIES and not now["model"].get("subspace") and (_transforms(before) or _transforms(now)):
+        return "with `transform` above 6x, a model depends on its boundaries, so the loss may rise until it has adapted"
+    if section == "codec" and key in _WIRE and (key == "name" or before["codec"].get("name") == now["codec"]["name"]):
+        return "what passes between the stages is compressed otherwise from now on, so the loss may change"
+    if key in ("source_hash", "outer_hash") and not (before[section][key] and now[section][key]):  # one is built in
+        return ""
+    if key == "description":  # it follows from the other settings
+        return ""
+    return MEANINGS.get((section, key), OPTIMIZER_MEANING if section == "optimizer" else "")
+
+
+def _about_separator(before: dict[str, Any], now: dict[str, Any]) -> str:
+    if before["mask_documents"] != now["mask_documents"]:  # that change is told, and the id may only follow from it
+        return ""
+    masks = ", and its masks divide documents there, so losses are not comparable" if now["mask_documents"] else ""
+    token = "this token" if now["separator_id"] >= 0 else "the tokenizer's end-of-text token"
+    return f"the model ends a text at {token} from now on{masks}"
+
+
+def _about_averaging(key: str, now: dict[str, Any]) -> str:
+    if key != "interval":
+        return "the replicas' averages use it from now on"
+    if now["interval"] == 1:
+        return "the replicas average after every step from now on, without an outer optimizer"
+    return "replicas take up to this many local steps between two averages, so the model learns otherwise than before"
+
+
+def _about_samples(key: str, before: dict[str, Any], now: dict[str, Any]) -> str:
+    """Return what a changed setting of `train` means for the samples of a step and of a validation."""
+    old = samples_per_step(before)
+    new = samples_per_step(now)
+    step = f"a step trains on {new} samples, not {old}" if new != old else f"a step still trains on {new} samples"
+    validation = _about_validation(validation_of(before), validation_of(now)) if now["validate_every"] else ""
+    if key == "num_microbatches":
+        return step
+    if key == "validation_microbatches":
+        return validation if before.get("microbatch_size") == now["microbatch_size"] else ""
+    return "; ".join(filter(None, [MEANINGS["train", "seed"] if key == "seed" else step, validation]))
+
+
+def validation_of(train: dict[str, Any]) -> TrainConfig:
+    """Return the settings that choose the samples of a validation, from the `train` section of a config."""
+    names = ("validation_microbatches", "microbatch_size", "seed", "earlier_validation")
+    return TrainConfig(**{name: train[name] for name in names if name in train})
+
+
+def _about_validation(old: TrainConfig, new: TrainConfig) -> str:
+    count = new.validation_samples
+    if old.validation_samples != count:
+        return f"a validation has {count} samples, not {old.validation_samples}, so its losses are not comparable"
+    if old.validation_seed != new.validation_seed:
+        return "a validation has other samples, so its losses are not comparable"
+    return f"a validation still has {count} samples"
+
+
+def _transforms(settings: Settings) -> bool:
+    codec = settings.get("codec", {})
+    names = (one.get("name") for one in (codec, *codec.get("overrides", ())))
+    return any(codec_method(name).has_ratio for name in names if name)
+
+
+def _changed_corpus(before: dict[str, Any], now: dict[str, Any], first: int) -> SettingChanged:
+    sample = f"sample {first}" if first else "first sample"
+    for key in ("mix", "source", "field", "holdout", "validation", "chat_template", "packing"):
+        if key in before and before[key] != now[key]:
+            meaning = f"the training goes on with {'' if first else 'the '}{sample} of this corpus"
+            return SettingChanged(f"data.{key}", str(before[key]), str(now[key]), meaning)
+    if before.get("tokenizer_hash") not in (None, "", now["tokenizer_hash"]):
+        meaning = (
+            f"an earlier release split some text otherwise than the model does; the training goes on with the {sample}"
+        )
+        return SettingChanged("data.tokenizer", str(now["tokenizer"]), str(now["tokenizer"]), meaning)
+    meaning = (
+        f"its content has changed, or the earlier run read it otherwise, so the training goes on with its {sample}"
+    )
+    return SettingChanged("data.source", str(now["source"]), str(now["source"]), meaning)
+
+
+def _was_read_otherwise(config: RunConfig, fingerprint: str) -> bool:
+    """Whether an earlier release has made a tokenizer with this fingerprint of the files that the run names."""
+    with contextlib.suppress(DataError):
+        if config.data.tokenizer not in ("bytes", "bpe"):
+            return chosen_tokenizer(replace(config.data, tokenizer_hash=fingerprint)).parse().fingerprint == fingerprint
+    return False
+
+
+def _check_tokenizer(manifest: Manifest, before: Settings, config: RunConfig) -> None:
+    """Raise ConfigError if token ids have another meaning than in the checkpoint's run."""
+    data = before.get("data", {})
+    old = data.get("tokenizer_hash")
+    new = config.data.tokenizer_hash
+    if not old or not new or old == new or _was_read_otherwise(config, str(old)):
+        return
+    raise ConfigError(
+        f"checkpoint.resume: data.tokenizer={config.data.tokenizer} with {config.data.named} is another "
+        f"tokenizer than that of checkpoint {manifest.id.folder}, data.tokenizer={data.get('tokenizer')} with "
+        f"data.source={data.get('source')}. Token ids would change their meaning: "
+        f"{advice(config.checkpoint.resume, str(old))}."
+    )

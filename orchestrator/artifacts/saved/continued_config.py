@@ -1,0 +1,222 @@
+"""Loads the config of a command. If it resumes, the checkpoint supplies the settings that the user does not name."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from actors.participant.storage.state_dir import owner_folder
+from checkpoint.catalog import newest_good
+from checkpoint.format.manifest import Manifest
+from checkpoint.storage.store import Store
+from checkpoint.storage.urls import local_path
+from orchestrator.artifacts.saved.changed_settings import saved_settings
+from orchestrator.artifacts.saved.choice import MODELS, choose_checkpoint
+from orchestrator.artifacts.saved.places import has_hidden, with_places
+from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
+from orchestrator.config.entry_changes import EntryChanges
+from orchestrator.config.given import Given, verbatim
+from orchestrator.config.inherited import (
+    BELONG_TO,
+    as_written,
+    differences,
+    plain_settings,
+    with_codec_name,
+    without_outdated,
+)
+from orchestrator.config.loading import command_defaults, load, plain_values, written_settings
+from orchestrator.config.old_settings import OldSettings
+from orchestrator.config.pretrained import CHANGEABLE
+from orchestrator.config.resolution import resolved_early
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.settings import settings
+from orchestrator.config.started_model import CHOSEN
+from orchestrator.config.validation import typed
+from orchestrator.config.written_values import written_paths
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.migrations.stored_settings import omitted
+
+OF_THE_TRAINING = ("model.", "optimizer.", "train.", "codec.", "averaging.", "data.")
+INHERITED = (
+    *OF_THE_TRAINING,
+    *("layout.", "local.", "consensus.", "shares.", "public.", "mesh.profile"),
+    *("checkpoint.interval", "checkpoint.keep_", "checkpoint.trustee_timeout_s"),
+    *("telemetry.prompts", "telemetry.wandb_project"),
+)
+"""The other settings say where a command runs, whom it calls, which code it runs, or which faults it tries."""
+OF_A_MACHINE = ("data.cache", "data.urls_only", "local.offload_dir", "layout.majority_cuts")
+FOUND_AT_START = ("model.vocab_size", "model.separator_id", "model.trained_tokens", "model.revision", "data.splits")
+OF_AN_OPEN_RUN = ("public.", "layout.reserved_stages", "layout.holders", "averaging.flowing")
+SOURCES = ("data.source", "data.mix")
+FOLLOWED = ("codec.name", "optimizer.beta2", "averaging.outer_lr", "train.validate_every")
+FORMER = "checkpoint.has_former_defaults"
+_CHOICE = ("checkpoint.resume", "checkpoint.url", "checkpoint.resume_commit", "checkpoint.resume_timeline")
+
+
+def load_for(
+    command: str,
+    path: str | Sequence[str] | None,
+    arguments: Sequence[str] = (),
+    *,
+    layers: Sequence[Mapping[str, Any]] = (),
+    warn: Callable[[str], object] | None = None,
+    offline: bool = False,
+    follows: str = "",
+) -> RunConfig:
+    """Return the config of a command, given the sources of `load`. Raises ConfigError.
+
+    `offline` reads no bucket. `follows` is the output folder of a run that the reference repeats.
+    """
+    written = written_settings(path, arguments, layers)
+    loaded = partial(load, path, arguments, layers=layers)
+    asked = typed(OldSettings().with_new_values(plain_values(written, _CHOICE))).checkpoint
+    if offline and local_path(asked.resume or asked.url) is None:
+        if asked.resume:
+            (warn or sys.stderr.write)("tessera: warning: A dry run reads no settings from a bucket.\n")
+        return loaded(warn=warn, defaults=command_defaults(command, written))
+    inherited: Given = {}
+    # The source may have been deleted since the command's first start. The run says what is wrong with a store.
+    for url in dict.fromkeys(filter(None, (asked.resume, asked.url) if asked.resume else ())):
+        with contextlib.suppress(ValueError):
+            manifest, _ = choose_checkpoint(Store.open(url), asked, frozenset())
+            inherited = _stored(manifest)
+            if not ("mesh.invitation_dir" in written or _is_own(manifest)):  # nobody else's checkpoint opens a door
+                inherited = {key: value for key, value in inherited.items() if not key.startswith(OF_AN_OPEN_RUN)}
+        if inherited:
+            inherited = _continued(with_places(inherited, url), written, url)
+            break
+    chosen = {key for key, value in inherited.items() if value != settings()[key].default}
+    defaults = command_defaults(command, {*written, *chosen}) | verbatim(_followed(follows, written) | inherited)
+    if asked.resume:
+        defaults["checkpoint.named"] = sorted(written)
+    config = loaded(warn=warn, defaults=defaults)
+    if not asked.resume and command in ("train", "simulate") and (former := _former_defaults(config, written)):
+        return loaded(warn=lambda text: None, defaults=defaults | verbatim(former))
+    return config
+
+
+def _followed(folder: str, written: Given) -> Given:
+    """Return the values that a run had for the settings whose defaults differ between releases."""
+    if not folder:
+        return {}
+    names_codec = any(key.startswith("codec.") for key in written)
+    keys = [key for key in FOLLOWED if not (names_codec and key == "codec.name")]
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # the reference says what the folder lacks
+        sections = json.loads((Path(folder).expanduser() / "report.json").read_bytes())["config"]
+        return {key: sections[key.partition(".")[0]][key.partition(".")[2]] for key in keys}
+    return {}
+
+
+def _is_own(manifest: Manifest) -> bool:
+    """Whether this account has the owner's key of a checkpoint's run. That of an open run outlives it."""
+    with contextlib.suppress(ValueError):
+        return (owner_folder(manifest.run) / "owner.key").exists()
+    return False
+
+
+def _stored(manifest: Manifest) -> Given:
+    """Return those of a checkpoint's settings that this release has, by keys."""
+    saved = saved_settings(manifest)
+    found = {f"{section}.{name}": value for section, values in saved.items() for name, value in values.items()}
+    return {key: value for key, value in found.items() if key in settings()}
+
+
+def _continued(stored: Given, written: Given, url: str) -> Given:
+    """Return the stored settings that a resume from this store takes over. Raises ConfigError if it lacks a file."""
+    kept = {key: value for key, value in as_written(stored).items() if key.startswith(INHERITED)}
+    unusable = list(OF_A_MACHINE)
+    if stored.get("mesh.invitation_dir") or "mesh.invitation_dir" in written:  # each site has its own devices
+        unusable.append("local.")
+    if any(key in written and not isinstance(written[key], EntryChanges) for key in SOURCES):  # one replaces both
+        unusable += SOURCES
+    if stored.get("layout.auto_share"):
+        unusable.append("layout.max_model_share")
+    if stored.get("model.pretrained_hash"):  # its files decide the rest
+        own = (*CHANGEABLE, *(f"model.{name}" for name in (*CHOSEN, "revision", "trained_tokens")))
+        unusable += [key for key in kept if key.startswith("model.") and not key.startswith(own)]
+    if stored.get("telemetry.wandb") == "disabled":  # but no checkpoint turns uploads on
+        kept["telemetry.wandb"] = "disabled"
+    changed = _changed(stored, written)
+    found = without_outdated({key: one for key, one in kept.items() if not key.startswith(tuple(unusable))}, changed)
+    # A list stays, since the user may change single entries of it.
+    found = {key: one for key, one in found.items() if key not in written or isinstance(written[key], EntryChanges)}
+    if "train.steps" in found:
+        found["train.learned_loss"] = stored["train.learned_loss"]
+    if "train.seq_len" in found and changed.intersection(SOURCES):  # other conversations may be longer
+        found["data.lengthens_rows"] = True
+    tokenizer = found.get("data.tokenizer")
+    if has_hidden(tokenizer) or (tokenizer == "bpe" and changed.intersection(SOURCES)):
+        with contextlib.suppress(ValueError):
+            found["data.tokenizer"] = stored_tokenizer(url, stored["data.tokenizer_hash"])
+    for key, value in found.items():
+        if has_hidden(value) and (key != "model.pretrained" or stored["model.lora_rank"]):
+            raise ConfigError(
+                f"checkpoint.resume: the checkpoint's run had {key}={value}, which was not found on this machine. "
+                f"Set {key} to where that is now."
+            )
+    sources = {key: found[key] for key in SOURCES if key in found}
+    has_files = any(local_path(place) is not None and "/" in place for place in written_paths(sources))
+    return found | {"checkpoint.keeps_data": has_files and not any(key.startswith("data.") for key in written)}
+
+
+def _changed(stored: Given, written: Given) -> set[str]:
+    """Return the keys that the user has given other values than the stored ones. A file may have moved."""
+    plain = resolved_early({key: value for key, value in written.items() if not isinstance(value, EntryChanges)})
+    plain = {key: value for key, value in plain.items() if key in BELONG_TO}
+    asked = as_written(plain_settings(typed(plain)))
+    before = as_written(stored)
+    return {key for key in plain if _last_names(asked.get(key)) != _last_names(before.get(key))}
+
+
+def _last_names(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_last_names(one) for one in value]
+    if isinstance(value, Mapping):
+        return {name: _last_names(one) for name, one in value.items()}
+    return Path(value).name if isinstance(value, str) and local_path(value) is not None else value
+
+
+def former_checkpoints(config: RunConfig) -> Iterator[tuple[Manifest, Given]]:
+    """Yield the newest checkpoint, with its settings, of each training of an earlier release in the config's stores."""
+    folders = (Path(config.telemetry.output).expanduser() / MODELS).glob("*/")
+    for url in [config.checkpoint.url] if config.checkpoint.url else sorted(map(str, folders)):
+        with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
+            manifest, _ = newest_good(Store.open(url))
+            stored = _stored(manifest)
+            if stored[FORMER] and not manifest.ends_early:
+                yield manifest, stored
+
+
+def _former_defaults(config: RunConfig, written: Given) -> Given:
+    """Return the defaults with which an earlier release has begun this command's training, if that is unfinished."""
+    if not (config.site.starts_all and config.site.trains):
+        return {}
+    for manifest, stored in former_checkpoints(config):
+        with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
+            now = as_written(plain_settings(config))
+            other = {
+                key: value
+                for key, value in differences(stored, config).items()
+                if key.startswith(INHERITED) and not key.startswith((*FOUND_AT_START, *OF_A_MACHINE))
+                if _last_names(value) != _last_names(shareable(now[key])) and now[key] != "auto" != value
+            }
+            former = {
+                key: value
+                for key, value in other.items()
+                if key not in written and (value == omitted()[key] or key.startswith("codec."))
+            }
+            # The data decide these now, unless they are named.
+            sizes = ["train.seq_len", *["train.steps"] * ("train.epochs" not in written)]
+            former |= {key: stored[key] for key in sizes if key not in written and stored[key] == omitted()[key]}
+            is_same = not any(key.startswith(OF_THE_TRAINING) for key in other.keys() - former.keys())
+            if is_same and manifest.id.commit < stored["train.steps"]:
+                return with_codec_name(former, stored) | {
+                    FORMER: True,
+                    "layout.auto_share": stored["layout.auto_share"],
+                }
+    return {}

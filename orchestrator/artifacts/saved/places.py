@@ -1,0 +1,98 @@
+"""Finds the files of a checkpoint's run again. People pass manifests on, so those have only the last name of a path."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import json
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from actors.participant.storage.state_dir import state_folder
+from checkpoint.format.hashing import digest
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.urls import local_path
+from orchestrator.artifacts.saved.pretrained_folders import remembered_folder
+from orchestrator.config.inherited import plain_settings
+from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.shareable import shareable
+
+HIDDEN = ".../"
+_OUTPUTS = ("checkpoint.", "telemetry.", "mesh.", "limits.", "data.cache")
+_CONTENTS = ("data.fingerprint", "model.pretrained_hash", "model.adapter_hash")
+
+
+def remember_places(config: RunConfig) -> None:
+    """Note on this machine where a run has its files, under the hashes of their contents."""
+    values = plain_settings(config)
+    places = {key: one for key, one in values.items() if not key.startswith(_OUTPUTS) and has_hidden(shareable(one))}
+    if not places:
+        return
+    with contextlib.suppress(OSError, ValueError):  # without the note, a resume looks nearby, or asks
+        _note(values).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with atomic_write(_note(values)) as file:
+            file.write(json.dumps({key: _without_secrets(value) for key, value in places.items()}).encode())
+
+
+def with_places(stored: Mapping[str, Any], store_url: str) -> dict[str, Any]:
+    """Return a manifest's settings, by keys, with each path that this machine knows or has near the checkpoints."""
+    noted: dict[str, Any] = {}
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        noted = dict(json.loads(_note(stored).read_bytes()))
+    if has_hidden(stored.get("model.pretrained")) and (pin := stored.get("model.pretrained_hash")):
+        noted.setdefault("model.pretrained", remembered_folder(pin))
+    return {key: _found(value, noted.get(key), store_url) for key, value in stored.items()}
+
+
+def has_hidden(value: Any) -> bool:
+    """Whether a setting has a path of which only the last name is known."""
+    if isinstance(value, Mapping | list):
+        return any(map(has_hidden, value.values() if isinstance(value, Mapping) else value))
+    return isinstance(value, str) and value.startswith(HIDDEN)
+
+
+def nearby(stored: str, place: str) -> Iterator[str]:
+    """Yield the folders that a path from a report or a manifest may mean, seen from here and from `place`."""
+    return filter(os.path.isdir, _beside(stored, place)) if stored else iter(())
+
+
+def _beside(stored: str, place: str) -> list[str]:
+    folder = local_path(place)
+    starts = [Path.cwd(), *(() if folder is None else (Path(folder).absolute(), *Path(folder).absolute().parents))]
+    return list(dict.fromkeys(str(start / os.path.expanduser(stored.removeprefix(HIDDEN))) for start in starts))
+
+
+def _found(value: Any, noted: Any, store_url: str) -> Any:
+    if not has_hidden(value):
+        return value
+    if isinstance(value, Mapping):
+        known = noted if isinstance(noted, Mapping) else {}
+        return {name: _found(one, known.get(name), store_url) for name, one in value.items()}
+    if isinstance(value, list):
+        entries = noted if isinstance(noted, list) and len(noted) == len(value) else [None] * len(value)
+        return [_found(one, entry, store_url) for one, entry in zip(value, entries, strict=True)]
+    places = _beside(value, store_url)
+    if isinstance(noted, str) and shareable(noted) == value:
+        # Ray unpacks the folder of each job in another place, so the path's end may be all that has stayed.
+        parts = Path(noted).parts
+        places = [noted, *(str(Path.cwd().joinpath(*parts[cut:])) for cut in range(1, len(parts))), *places]
+    return next(filter(_exists, places), value)
+
+
+def _exists(place: str) -> bool:
+    return os.path.exists(place) or next(glob.iglob(place, recursive=True), None) is not None
+
+
+def _without_secrets(value: Any) -> Any:
+    """A list may have URLs with passwords beside its paths."""
+    if isinstance(value, Mapping):
+        return {name: _without_secrets(one) for name, one in value.items()}
+    if isinstance(value, list):
+        return list(map(_without_secrets, value))
+    return value if has_hidden(shareable(value)) else None
+
+
+def _note(values: Mapping[str, Any]) -> Path:
+    return state_folder() / "places" / f"{digest(repr([values.get(key) for key in _CONTENTS]).encode())[:32]}.json"

@@ -1,0 +1,267 @@
+"""`tessera trustee`: makes a key, answers the requests of participants, and approves exports."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import signal
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+
+from rich.console import Console
+
+from actors.participant.storage.state_dir import kept_stores
+from checkpoint.format.manifest import Manifest
+from checkpoint.kept import missing_bytes
+from checkpoint.sealing.keys import PublicKey
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.store import Store
+from checkpoint.storage.urls import local_path
+from orchestrator.artifacts.trustee.by_files import post_answers, read_requests, write_answers, write_requests
+from orchestrator.artifacts.trustee.consent import ExportRequest, export_requests, stages_text
+from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder, TrusteeError
+from orchestrator.artifacts.trustee.members import kept_here, store_named
+from orchestrator.artifacts.trustee.rules import Policy
+from orchestrator.artifacts.trustee.service import Trustee, answer_until, answers_of, has_granted
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.config.job_files import check_outside_job
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.environment.output.standard_streams import can_ask
+
+Say = Callable[[str], None]
+
+
+def trustee_command(options: argparse.Namespace, console: Console) -> int:
+    """Run the action that `options.action` names, for programs of earlier releases. Raises ValueError, OSError."""
+    handlers = {"key": key_command, "ask": ask_command, "run": run_command}
+    return handlers.get(options.action, approve_command)(options, console)
+
+
+def plain_printer(console: Console) -> Say:
+    """Return a function that prints a line without markup and control characters. Names in a store are anybody's."""
+
+    def say(line: str) -> None:
+        text = "".join(filter(str.isprintable, line))
+        console.print(text, markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+    return say
+
+
+def key_command(options: argparse.Namespace, console: Console) -> int:
+    """Run `tessera trustee key`. Like the other commands, it returns the exit code, and raises ValueError, OSError."""
+    return _show_key(KeyFolder.load_or_create(options.key))
+
+
+def run_command(options: argparse.Namespace, console: Console) -> int:
+    """Run `tessera trustee run`."""
+    return _run(KeyFolder.load(options.key), options, plain_printer(console), console)
+
+
+def approve_command(options: argparse.Namespace, console: Console, founders: Mapping[str, str] | None = None) -> int:
+    """Run `tessera trustee approve` for the exports that wait in a store or a file.
+
+    `founders` has the name of the first host of each of this machine's clubs, by her public key.
+    """
+    say = plain_printer(console)
+    approve = partial(_approve, options=options, say=say, console=console, founders=founders or {})
+    if options.source:
+        return approve(KeyFolder.load(options.key), store_named(options.source))
+    if options.key and _is_file(options.key) and (kept := kept_here()):  # a club's member need not name her key
+        trustees = ExportRequest.read(Path(options.key).expanduser()).terms.trustees
+        key = next((key for key, _ in kept if str(key.key.public) in trustees), kept[0][0])
+        return approve(key, options.key)
+    if options.key or not (kept := kept_here()):
+        raise TrusteeError("Name your key, and the store or the file of the request. Only a hosted run needs neither.")
+    code = options.request.strip().lower()
+    asked = [(key, url) for key, url in kept if _has_request(Store.open(url), key.key.public, code)]
+    if not asked and code:
+        raise TrusteeError(f"Your club has no open request {code[:40]}. Without --request, all are shown.")
+    if not asked:
+        say("No request waits for your consent.")
+        return 1
+    return min(approve(key, url) for key, url in asked)
+
+
+def _has_request(store: Store, trustee: PublicKey, code: str) -> bool:
+    found = open_requests(store, trustee, lambda line: None)
+    return any(one.request.code == code if code else awaits_person(one, trustee) for one in found)
+
+
+def awaits_person(request: ExportRequest, trustee: PublicKey) -> bool:
+    """Whether a trustee has neither made nor answered a request. By its code, she can approve one that she refused."""
+    return request.recipient != trustee and not any(answers_of(request.store, request.request, trustee))
+
+
+def ask_command(options: argparse.Namespace, console: Console) -> int:
+    """Write the open requests of a store to a file, or put the trustees' answers into the store."""
+    say = plain_printer(console)
+    store = _existing(options.store)
+    for name in options.answers:
+        for answer in post_answers(Path(name).expanduser(), store):
+            said = f"refuses: {answer.refusal.rstrip('.')}" if answer.refusal else "gives its key shares"
+            say(f"Request {answer.request}: {answer.trustee.name} {said}.")
+    if not options.answers:
+        check_outside_job("--out", options.out)
+        write_requests(store, path := Path(options.out).expanduser())
+        say(
+            f"Send {path} to the trustees. Each gives `tessera trustee run` the name of her key, that file, and as "
+            "--owner what `tessera trustee key owner` prints at the run's owner. Then repeat this command, and name "
+            "the files that they send back after --answers."
+        )
+    return 0
+
+
+def _existing(place: str) -> Store:
+    """Open a store, or a file of requests. Raises ValueError, OSError."""
+    path = local_path(url := store_named(place))
+    if path is not None and not Path(path).exists():
+        raise TrusteeError(f"There is no file or folder {place}.")
+    return read_requests(Path(path)) if _is_file(url) and path is not None else Store.open(url)
+
+
+def _awaited(place: str, say: Say) -> Store:
+    """Like `_existing`, but a trustee may start before the run has made its folder."""
+    path = local_path(url := store_named(place))
+    if path is None or Path(path).exists() or path.endswith(".request"):
+        return _existing(place)
+    say(f"There is no folder {place} yet.")
+    return Store.open(url)
+
+
+def _is_file(place: str) -> bool:
+    return (path := local_path(place)) is not None and Path(path).is_file()
+
+
+def _agrees(console: Console, question: str) -> bool:
+    with contextlib.suppress(EOFError):
+        return can_ask(console) and console.input(f"{question} (y/N)? ", markup=False).strip().lower() in ("y", "yes")
+    return False
+
+
+def _show_key(folder: KeyFolder) -> int:
+    public = folder.key.public
+    sys.stderr.write(
+        f"The key {public.name} ({public.fingerprint}) is in {folder.path}. Keep a copy of that folder, and keep it "
+        "secret. Its public key, which others need:\n"
+    )
+    sys.stdout.write(f"{public}\n")
+    return 0
+
+
+def _run(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Console) -> int:
+    owners = {folder.key.public}
+    for text in options.owner:
+        try:
+            owners.add(PublicKey.parse(text.strip()))
+        except ValueError as error:
+            raise TrusteeError(f"--owner {text[:24]}... {error}. `tessera trustee key owner` prints it.") from None
+    if not 0 <= options.max_share <= 1:
+        raise TrusteeError("--max-share has to be from 0 to 1.")
+    least = getattr(options, "min_threshold", 0)  # programs of earlier releases make their own options
+    if least < 0:
+        raise TrusteeError("--min-threshold has to be a number of trustees.")
+    if options.allow_changes and not least:
+        say("With --allow-changes, a resume may also lower the threshold. --min-threshold sets a limit to that.")
+    policy = Policy(
+        frozenset(owners), options.max_share, options.allow_changes, options.allow_unproven, min_threshold=least
+    )
+    confirm = partial(_agrees, console)
+    trustees = [Trustee(folder, StoredRuns(_awaited(url, say)), policy, say, confirm=confirm) for url in options.stores]
+    if options.once or any(map(_is_file, options.stores)):
+        is_done = all([one.answer_all() for one in trustees])
+        for url, trustee in zip(options.stores, trustees, strict=True):
+            if _is_file(url):
+                count = write_answers(trustee.store, out := Path(f"{Path(url).stem}.{folder.key.name}.answers"))
+                say(f"Send {out} back." if count else f"No request in {url} is for the trustee {folder.key.name}.")
+        return 0 if is_done else 1
+    whose = ", ".join(sorted(one.fingerprint for one in owners - {folder.key.public})) or "its own key"
+    places = ", ".join(shareable(url) if "://" in url else url for url in options.stores)
+    say(f"The trustee {folder.key.name} answers in {places} for the runs of {whose}. Ctrl+C ends it.")
+    ended = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: ended.set())
+    answer_until(ended, trustees)
+    return 0
+
+
+def _approve(
+    folder: KeyFolder, source: str, options: argparse.Namespace, say: Say, console: Console, founders: Mapping[str, str]
+) -> int:
+    """Show each request, and approve those that the person confirms. Return 1 if that is none."""
+    key = folder.key
+    path = local_path(source)
+    if path is not None and not Path(path).exists():
+        raise TrusteeError(f"There is no file or folder {source}.")
+    file = Path(path) if path is not None and not Path(path).is_dir() else None
+    found = [ExportRequest.read(file)] if file else open_requests(Store.open(source), key.public, say)
+    code = options.request.strip().lower()
+    if code and code not in [one.request.code for one in found]:
+        raise TrusteeError(f"{source} has no open request {code[:40]}. Without --request, all are shown.")
+    is_club = not options.source and file is None
+    if is_club and not code:
+        found = [one for one in found if awaits_person(one, key.public)]
+    if not found:
+        say(f"No request waits for {key.name}. Only a model's trustees are asked, and each of them once.")
+    approved = 0
+    for one in (one for one in found if code in ("", one.request.code)):
+        for line in one.club_lines() if is_club else one.lines(founders.get(one.terms.owner, OWNER)):
+            say(line)
+        try:
+            approval = one.approval(key, allows_unproven=options.allow_unproven)
+        except ValueError as error:
+            if code or len(found) == 1:
+                raise
+            say(f"This request cannot be approved: {error}")
+            continue
+        if not (code or _confirms(console, say, one.request.code)):
+            continue
+        approved += 1
+        if file is None:
+            one.answer(approval)
+            say("Approved.")
+            continue
+        out = Path(options.out or f"{one.request.code}.{key.name}.approval").expanduser()
+        check_outside_job("--out", out)
+        with atomic_write(out, 0o644) as written:
+            written.write(approval.to_bytes() + b"\n")
+        say(f"Approved. Send {out} to the recipient; it is useless to anybody else.")
+        for store in kept_stores(one.manifest.run):
+            _offer_stages(store, one.manifest, say)
+    return 0 if approved else 1
+
+
+def _offer_stages(store: Path, manifest: Manifest, say: Say) -> None:
+    """Say of which stages a member's folder has files, if any. Each replica writes a part of its stage."""
+    missing = missing_bytes(Store.open(str(store)), manifest)
+    sizes = {stage.stage: sum(part.data_bytes for part in stage.parts) for stage in manifest.stages}
+    kept = []
+    if whole := [stage for stage in sizes if stage not in missing]:
+        kept.append(stages_text(whole))
+    if in_part := [stage for stage, size in missing.items() if size < sizes[stage]]:
+        kept.append(f"a part of {stages_text(in_part)}")
+    if kept:
+        say(
+            f"You keep {', and '.join(kept)}. If the recipient lacks any of that, also send the folder "
+            f"{store / manifest.id.folder}. It is sealed."
+        )
+
+
+def open_requests(store: Store, trustee: PublicKey, say: Say) -> list[ExportRequest]:
+    """Return the requests for exports that a trustee has not approved yet. Raises StoreError."""
+    found = {}
+    for one in export_requests(store):
+        if isinstance(one, str):
+            say(one)
+        elif str(trustee) in one.terms.trustees:
+            found[one.request.code] = one
+    return [one for one in found.values() if not has_granted(store, one.request, trustee)]
+
+
+def _confirms(console: Console, say: Say, code: str) -> bool:
+    say("Ask the recipient, by another way, whether this is the code of their request.")
+    if not can_ask(console):
+        say(f"To approve it, repeat this command with --request {code}")
+        return False
+    return _agrees(console, "Give the recipient your key shares for the whole model")

@@ -1,0 +1,172 @@
+"""A member's part in a change of trustees: it deals the keys of its own layers again; see `resealing.py`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
+
+from checkpoint.catalog import checkpoint_ids
+from checkpoint.format.errors import CheckpointError, StoreError
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId
+from checkpoint.load import load_first_keys, load_keys, load_manifest
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.charter import Charter, chain_rank
+from checkpoint.sealing.keys import PrivateKey, PublicKey
+from checkpoint.sealing.requests import Answers, KeyRequest
+from checkpoint.sealing.resealing import (
+    Dealing,
+    chains_from,
+    has_trustees_of,
+    opened_keys,
+    post_dealing,
+    post_opened,
+    stored_dealings,
+)
+from checkpoint.sealing.shares import KeySet
+from checkpoint.storage.store import Store
+from orchestrator.artifacts.trustee.rules import Refusal
+
+DEALER = "charter "
+"""The prefix of the `KeyRequest.run` of a dealer, before the hash of the charter. Its `decision` names the dealing to
+open."""
+
+
+@dataclass
+class _Work:
+    """One request that is open."""
+
+    answers: Answers
+    dealing: Dealing | None = None
+    """The new dealing; None while the former trustees are asked."""
+
+
+class Dealer:
+    """Call `work` every few seconds. A new one begins again, and loses nothing by that.
+
+    Args:
+        store: of the club.
+        peer_id: of this machine.
+        sign: with its key.
+        pinned: the checkpoints of the club's versions.
+        say: gets a line for each checkpoint that is done.
+        prefix: of its requests' names, by which they are deleted again; see `mailbox.until`.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        peer_id: str,
+        sign: Callable[[bytes], bytes],
+        pinned: Collection[CheckpointId],
+        say: Callable[[str], None] = lambda line: None,
+        prefix: str = "",
+    ) -> None:
+        self._prefix = prefix
+        self._refusals = 0
+        self._pause = 0
+        """The calls of `work` that ask nothing. It doubles with each refusal, since every request leaves files."""
+        self._store = store
+        self._peer_id = peer_id
+        self._sign = sign
+        self._pinned = pinned
+        self._say = say
+        self._open: dict[tuple[str, CheckpointId], _Work] = {}
+        self._done: set[tuple[str, CheckpointId]] = set()
+
+    def work(self, charter: Charter) -> None:
+        """Take the next step for each checkpoint that is not sealed for the newest charter. Raises StoreError."""
+        seat = charter.seat(self._peer_id)
+        self._pause = max(0, self._pause - 1)
+        if seat is None or not charter.number or self._pause:
+            return
+        ids = [id for id in checkpoint_ids(self._store) if self._store.exists(id.manifest)]
+        places = [(charter.digest, id) for id in ids if id in self._pinned or id == ids[0]]
+        self._open = {place: one for place, one in self._open.items() if place in places}
+        for place in places:
+            try:
+                if place not in self._done and self._advance(
+                    load_manifest(self._store, place[1]), charter, seat.layers
+                ):
+                    self._done.add(place)
+            except StoreError:
+                raise
+            except CheckpointError:  # its indexes are still being copied, or a trustee's shares were wrong
+                self._open.pop(place, None)
+
+    def _advance(self, manifest: Manifest, charter: Charter, layers: frozenset[int]) -> bool:
+        """Return whether nothing is left to do for this checkpoint."""
+        store = self._store
+        place = charter.digest, manifest.id
+        if manifest.seal is None or has_trustees_of((present := load_keys(store, manifest)).terms, charter):
+            return True
+        first = load_first_keys(store, manifest)
+        own = present.of_layers(layers)
+        if len(opened_keys(store, first, charter).of_layers(layers).keys) == len(own.keys):
+            return True
+        work = self._open.get(place)
+        if work is None or (work.dealing is None and work.answers.wanted != own):
+            work = self._open[place] = _Work(self._ask(manifest, charter, own, ""))
+        work.answers.collect(store)
+        if work.dealing is None and work.answers.is_complete:
+            dealing = Dealing.of(own, work.answers.keys(), charter, self._peer_id)
+            post_dealing(store, first, dealing)
+            self._open[place] = _Work(
+                self._ask(manifest, charter, dealing.applied(first, charter), dealing.digest), dealing
+            )
+        elif work.dealing is not None and _is_opened(work.answers, present):
+            post_opened(store, first, work.dealing, self._sign)
+            self._say(f"The new trustees can open this machine's layers of step {manifest.id.commit}.")
+            return True
+        elif work.answers.refusals:  # a trustee has known other terms, which the copying of files fixes
+            del self._open[place]
+            self._pause = self._pause or 1 << min(self._refusals, 10)
+            self._refusals += 1
+        return False
+
+    def _ask(self, manifest: Manifest, charter: Charter, wanted: KeySet, dealing: str) -> Answers:
+        reply = PrivateKey("reply")
+        run = DEALER + charter.digest
+        request = KeyRequest(manifest.id, manifest.digest, self._peer_id, reply.public, run, dealing.encode())
+        request = request.signed(self._sign)
+        mailbox.post(self._store, mailbox.REQUESTS, [(self._prefix, request.to_bytes())])
+        return Answers(request, reply, wanted)
+
+
+def _is_opened(answers: Answers, before: KeySet) -> bool:
+    """Whether enough trustees have answered, each new one among them. Raises DamagedError if a share is wrong."""
+    terms = answers.wanted.terms
+    known = set(map(PublicKey.parse, before.terms.trustees))
+    added = {number for number, one in enumerate(terms.trustees) if PublicKey.parse(one) not in known}
+    if not (answers.is_complete and added <= answers.shares.keys()):
+        return False
+    for chosen in _rotations(list(answers.shares), terms.threshold):
+        answers.wanted.combine({number: answers.shares[number] for number in chosen})
+    return True
+
+
+def _rotations(numbers: list[int], count: int) -> Iterator[list[int]]:
+    return ((numbers * 2)[first : first + count] for first in range(len(numbers)))
+
+
+def keys_for_dealer(store: Store, request: KeyRequest, manifest: Manifest) -> KeySet | Refusal | None:
+    """Return the keys of which a dealer gets a trustee's shares. None while a file is missing. Raises CheckpointError.
+
+    It gets those of its seat in the newest charter that the checkpoint's trustees or their successors have signed.
+    """
+    assert manifest.seal is not None
+    chain = next(iter(chains_from(store, manifest.seal)), ())
+    named = request.run.removeprefix(DEALER)
+    if named not in (one.digest for one in chain[1:]) or not chain_rank(chain)[1]:  # the host alone deals nothing
+        return None
+    seat = chain[-1].seat(request.asker)
+    if named != chain[-1].digest or seat is None:
+        return Refusal("the newest charter gives this machine no seat, or is another one")
+    if not request.decision:
+        return load_keys(store, manifest).of_layers(seat.layers)
+    first = load_first_keys(store, manifest)
+    with contextlib.suppress(StopIteration):
+        dealing = next(one for one in stored_dealings(store, first) if one.digest.encode() == request.decision)
+        return dealing.applied(first, chain[-1]).of_layers(seat.layers)
+    return None

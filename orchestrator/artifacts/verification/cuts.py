@@ -1,0 +1,152 @@
+"""Checks a training that labs have continued with other cuts: every run's decisions, and that the runs join."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.consensus.timeline import timeline_of
+from orchestrator.artifacts.verification.contributions import Contribution, contributions, parameters_of
+from orchestrator.artifacts.verification.coverage import Coverage
+from orchestrator.artifacts.verification.proven_run import ProvenRun, follow
+from orchestrator.environment.output.ranges import Ranges
+from orchestrator.telemetry.ledger.cuts import (
+    CUTS,
+    begins_training,
+    earlier_runs,
+    first_commit,
+    first_era,
+    first_timeline,
+    resumed_timeline,
+)
+from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
+from orchestrator.telemetry.ledger.ledger_file import Ledger
+
+
+@dataclass(frozen=True)
+class _Part:
+    genesis: Genesis
+    decisions: Iterable[ProvenDecision]
+    run: ProvenRun
+    end: int | None
+    """The commit up to which its steps count; None for the newest run."""
+
+    def counts(self, step: int) -> bool:
+        return self.end is None or step < self.end
+
+    def leads_to(self, later: Genesis) -> bool:
+        """Whether a later run begins with a commit of this one, and not with that step of a run in between."""
+        commit = first_commit(later)
+        decision = self.run.commits.get(commit - 1)
+        rollbacks = () if decision is None else decision.rollbacks
+        is_same_start = commit == first_commit(self.genesis)  # this run has added no step
+        return is_same_start or timeline_of(rollbacks, commit, first_timeline(self.genesis)) == resumed_timeline(later)
+
+
+class ProvenTraining:
+    """The newest run of a report, with the earlier cuts that lead to it. Most runs have none. Raises LedgerError.
+
+    Args:
+        folder: of the report.
+        genesis: of its newest run, which the caller has checked.
+        decisions: of that run.
+        run: what they prove.
+        shown: wraps the decisions of each earlier cut, to show how far they are read.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        genesis: Genesis,
+        decisions: Iterable[ProvenDecision],
+        run: ProvenRun,
+        shown: Callable[[Ledger], Iterable[ProvenDecision]] = lambda ledger: ledger,
+    ) -> None:
+        self._parts = [_Part(genesis, decisions, run, None)]
+        ledgers = {}
+        for path in (folder / CUTS).glob("t*") if first_era(genesis.settings) else ():
+            with contextlib.suppress(LedgerError, OSError):  # its steps are then named as missing
+                ledger = Ledger(path)
+                ledgers[ledger.genesis.config_hash] = ledger
+        for earlier, end in earlier_runs(genesis, [ledger.genesis for ledger in ledgers.values()]):
+            earlier.check(earlier.authority)  # `earlier_runs` has compared the owners
+            of_cut = shown(ledgers[earlier.config_hash])
+            self._parts.insert(0, _Part(earlier, of_cut, follow(earlier, of_cut), end))
+        self.behind = Ranges()
+        """After `records`: see `Coverage.behind`."""
+
+    @property
+    def cuts(self) -> int:
+        """The number of its runs."""
+        return len(self._parts)
+
+    @cached_property
+    def steps(self) -> int:
+        """The number of steps that have trained the model."""
+        *earlier, newest = self._parts
+        return newest.run.steps + sum(sum(map(part.counts, part.run.commits)) for part in earlier)
+
+    @cached_property
+    def run(self) -> ProvenRun:
+        """The newest run, with the counts, the rollbacks and the first problem of all."""
+        newest = self._parts[-1]
+        if not first_era(newest.genesis.settings):
+            return newest.run
+        first = first_commit(self._parts[0].genesis)
+        run = replace(
+            newest.run,
+            decisions=sum(part.run.decisions for part in self._parts),
+            rollbacks=tuple(step for part in self._parts for step in (*part.run.rollbacks, *self._given_up(part))),
+            span=max(newest.run.commits, default=first_commit(newest.genesis)) - first,
+        )
+        if not begins_training(self._parts[0].genesis):
+            return replace(run, problem=f"no decisions of the cuts before step {first} are here", has_gap=True)
+        for part, later in pairwise(self._parts):
+            assert part.end is not None
+            if part.run.problem:
+                return replace(run, problem=part.run.problem, has_gap=part.run.has_gap)
+            if lacking := set(range(first_commit(part.genesis), part.end)).difference(part.run.commits):
+                return replace(run, problem=f"the decision of step {min(lacking) + 1} is not here", has_gap=True)
+            if not part.leads_to(later.genesis):
+                return replace(run, problem=f"the decision of step {part.end} is not here", has_gap=True)
+        return run
+
+    @staticmethod
+    def _given_up(part: _Part) -> list[int]:
+        """Return the step from which the next cut has given up this run's steps, if it has."""
+        return [step for step in part.run.commits if not part.counts(step)][:1]
+
+    def records(self, report: Mapping[str, Any]) -> Iterator[CommitRecord]:
+        """Yield the records with which a report has to agree, with the eras that it has for them."""
+        for part in self._parts:
+            offset = first_era(part.genesis.settings)
+            steps = [{"step": one["step"], "era": one.get("era", 0) - offset} for one in report["steps"]]
+            coverage = Coverage({**report, "steps": steps}, part.run, part.decisions)
+            for record in coverage.records():
+                if part.counts(record.step):
+                    yield replace(record, era=record.era + offset) if offset else record
+            for first, last in coverage.behind.ranges():
+                for step in range(first, last + 1):
+                    if part.counts(step - 1):
+                        self.behind.add(step)
+
+    def contributions(self) -> Sequence[Contribution]:
+        """Return what each key has contributed over all cuts, the largest first."""
+        found: dict[str, Contribution] = {}
+        for part in self._parts:
+            for one in contributions(part.run, parameters_of(part.genesis), part.end):
+                total = found.setdefault(one.peer_id, Contribution(one.name, one.peer_id))
+                total.stages |= one.stages
+                total.microbatches += one.microbatches
+                total.work += one.work
+                total.confirmed += one.confirmed
+                for stage, tokens in one.tokens.items():
+                    total.tokens[stage] = total.tokens.get(stage, 0) + tokens
+        return sorted(found.values(), key=lambda one: (-one.work, one.name))

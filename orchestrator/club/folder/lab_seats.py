@@ -1,0 +1,217 @@
+"""How a lab's job uses its cards: as the plan of its seat says, unless the lab has chosen otherwise."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from actors.interface.config import MeshConfig
+from actors.participant.storage.state_dir import DECLARED_BOX, NOTICE, joined_folders
+from actors.shards.memory_fit import FreeMemory, free_memory
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.formats.labs import AUTOMATIC, LabsPlan, SeatPlan
+from orchestrator.club.formats.notice import Notice
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.planning.declared import DeclaredOffer, gain_lines
+from orchestrator.planning.machines.box import DEGREES, Box, Degrees
+from orchestrator.planning.offers import Cut, Offer, are_labs
+from orchestrator.run.local.join_lock import running_join, why_waiting
+from orchestrator.run.slurm.idle_watch import IdleState
+from sharding.plan.tensor_split import check_tensor_parallel
+
+LEAST_MEMORY = 0.8
+"""The share of its declared memory that a card must have free. Data sheets round up, and the driver takes some."""
+
+
+def labs_plan(config: RunConfig, offers: Sequence[Offer], cut: Cut) -> LabsPlan | None:
+    """Return what a notice says about a cut; None if no machine of it leaves its degrees to the plan."""
+    declared = [offer for offer in offers if isinstance(offer, DeclaredOffer)]
+    seats = {}
+    for offer in offers:
+        if offer.name not in cut.stages:
+            continue
+        if isinstance(offer, DeclaredOffer):
+            seats[offer.name] = _declared_seat(config, offer, cut)
+        elif offer.name in cut.degrees and offer.degrees is None and are_labs(config, offers):
+            seats[offer.name] = SeatPlan(offer.cards, cut.degrees[offer.name])
+    if not seats:
+        return None
+    automatic = tuple(name for name in AUTOMATIC if getattr(config.local, name) == "auto")
+    return LabsPlan(seats, automatic, gain=tuple(gain_lines(config, declared, cut)) if declared else ())
+
+
+def _declared_seat(config: RunConfig, offer: DeclaredOffer, cut: Cut) -> SeatPlan:
+    degrees = cut.degrees.get(offer.name) or _best_degrees(config, offer.ranks, Degrees())
+    if degrees is None:
+        raise ConfigError(
+            f"The degrees that {offer.name} has chosen do not fit its {offer.ranks.cards} ranks, this model and "
+            f"train.microbatch_size={config.train.microbatch_size}. It can declare others."
+        )
+    is_known = offer.on_gpu and math.isfinite(offer.machine.memory)
+    card_bytes = int(offer.machine.memory / offer.ranks.cards) if is_known else 0
+    return SeatPlan(offer.ranks.cards, degrees, offer.on_gpu, card_bytes)
+
+
+def _best_degrees(config: RunConfig, box: Box, planned: Degrees) -> Degrees | None:
+    """Return the degrees that use most of a box's cards, and of those the nearest to the planned ones."""
+
+    def merit(degrees: Degrees) -> tuple[int, bool, bool, bool]:
+        return (
+            degrees.cards,
+            degrees.offload == planned.offload,
+            degrees.tensor_parallel == planned.tensor_parallel,
+            degrees.zero_stage == planned.zero_stage,
+        )
+
+    choices = box.choices(config.model, config.train.microbatch_size, config.train.rows_together)
+    return max(choices, key=merit, default=None)
+
+
+def chosen_degrees(given: Collection[str]) -> tuple[str, ...]:
+    """Return the names of the degrees among the keys of a lab's own settings."""
+    return tuple(name for name in DEGREES if f"local.{name}" in given)
+
+
+def seated(
+    config: RunConfig, notice: Notice, name: str, given: Collection[str], measure: Callable[[], FreeMemory]
+) -> RunConfig:
+    """Return a member's config with the degrees for its seat. Raises ConfigError if this machine does not fit that.
+
+    Args:
+        config: with all that the notice decides.
+        notice: of the run. A member for which it has no plan keeps its degrees.
+        name: of the member's participant.
+        given: the keys of the settings that the member has chosen.
+        measure: returns the free memory of this machine's cards.
+    """
+    if notice.labs is None:
+        return config
+    config = replace(config, mesh=replace(config.mesh, labs=True))
+    seat = notice.labs.seats.get(name)
+    if seat is None:
+        return config
+    local = config.local
+    chosen = chosen_degrees(given)
+    if not seat.on_gpu and "local.device" not in given:
+        local = replace(local, device="cpu")
+    if seat.on_gpu and local.wants_cards:
+        has_own_ranks = "tensor_parallel" in chosen or "data_parallel" in chosen
+        needed = local.world_size if has_own_ranks else seat.degrees.cards
+        cards = _usable_cards(config, seat, name, needed, measure())
+    else:
+        cards = max(seat.cards, local.world_size)
+
+    degrees: Degrees | None = seat.degrees
+    if notice.serves:  # one card may be too small for a stage that ZeRO has spread over all
+        ranks = local.tensor_parallel if "tensor_parallel" in chosen else _most_tensor_ranks(config, cards)
+        degrees = Degrees(tensor_parallel=ranks)
+    elif cards != seat.cards or any(getattr(local, one) != getattr(seat.degrees, one) for one in chosen):
+        degrees = _best_degrees(config, Box(cards, math.inf).keeping(Degrees.of(local), chosen), seat.degrees)
+    if degrees is None:
+        own = " ".join(f"local.{one}={getattr(local, one)}" for one in chosen)
+        raise ConfigError(f"{own} cannot split this model over {cards} cards. Leave it out to use the plan's degrees.")
+    if "local.threads" not in given:  # the ranks share the cores
+        local = replace(local, threads=max(1, local.threads * local.world_size // degrees.cards))
+    return replace(config, local=degrees.applied_to(local))
+
+
+def _usable_cards(config: RunConfig, seat: SeatPlan, name: str, needed: int, free: FreeMemory) -> int:
+    """Return how many cards the job has. Raises ConfigError if they are too few or too small."""
+    if len(free.gpus) < needed:
+        raise ConfigError(
+            f"The seat {name} needs {needed} {'card' if needed == 1 else 'cards'}, but this machine has "
+            f"{len(free.gpus)}: run this command in a job with --gpus-per-node={needed}."
+            + _with_fewer(config, seat, free)
+        )
+    least = min(free.gpus)
+    if least < LEAST_MEMORY * seat.card_bytes and not config.local.ignore_memory_estimate:
+        raise ConfigError(
+            f"The seat {name} was cut for cards with {seat.card_bytes / 2**30:.0f} GiB, but one here has only "
+            f"{least / 2**30:.0f} GiB free: ask for the cards that you have declared."
+        )
+    return len(free.gpus)
+
+
+def _with_fewer(config: RunConfig, seat: SeatPlan, free: FreeMemory) -> str:
+    """Return the settings with which a job can use the cards that it has, as a further sentence, if there are any."""
+    degrees = _best_degrees(config, Box(len(free.gpus), math.inf), seat.degrees) if free.gpus else None
+    if degrees is None:
+        return ""
+    return (
+        f" Or add local.tensor_parallel={degrees.tensor_parallel} local.data_parallel={degrees.data_parallel} to it, "
+        "which is slower, and works if the stage fits into fewer cards."
+    )
+
+
+def _most_tensor_ranks(config: RunConfig, cards: int) -> int:
+    for ranks in range(cards, 1, -1):
+        try:
+            check_tensor_parallel(config.model, ranks)
+        except ValueError:
+            continue
+        return ranks
+    return 1
+
+
+def degrees_text(degrees: Degrees) -> str:
+    """Return degrees as the settings that give them."""
+    plain = Degrees()
+    differing = [name for name in DEGREES if getattr(degrees, name) != getattr(plain, name)]
+    return " ".join(f"local.{name}={str(getattr(degrees, name)).lower()}" for name in differing)
+
+
+def idle_before_run(folder: Path, own: MeshConfig) -> IdleState:
+    """Return what a job knows while its command has no participant. Raises ValueError, OSError."""
+    club = ClubFolder.at(folder)
+    shared = club.notice.settings if club is not None else {}
+    mesh = replace(
+        own,
+        idle_limit_s=own.idle_limit_s or shared.get("mesh.idle_limit_s", 0.0),
+        common_start_s=shared.get("mesh.common_start_s", own.common_start_s),
+    )
+    return IdleState(mesh, why_waiting(folder), has_stepped=False)
+
+
+def declared_boxes() -> list[Path]:
+    """Return the folders of the boxes that this home folder has declared, apart from a host's own."""
+    return [folder for folder in joined_folders("") if (folder / DECLARED_BOX).exists()]
+
+
+def free_seat(folders: Sequence[Path], measure: Callable[[], FreeMemory] = free_memory) -> Path | None:
+    """Return the folder of the box that this job takes; None unless these are the boxes of one lab.
+
+    Raises ConfigError for a damaged folder, and if the lab has yet to approve. Its job would only leave cards idle.
+    """
+    if len({folder.parent for folder in folders}) != 1:
+        return None
+    if all((folder / DECLARED_BOX).exists() and not (folder / NOTICE).exists() for folder in folders):
+        run_id = folders[0].parent.name
+        raise ConfigError(
+            f"This lab has approved no founding that gives {folders[0].name} a stage. Run `tessera join --approve "
+            f"{run_id}.founding` when the host has sent that file, and then submit the job."
+        )
+    if len(folders) == 1:
+        return folders[0]
+    seats = {}
+    for folder in folders:
+        club = ClubFolder.at(folder)
+        if club is not None and club.notice.labs is not None and folder.name in club.notice.labs.seats:
+            seats[folder] = club.notice.labs.seats[folder.name]
+    if not seats:
+        return None
+    gpus = measure().gpus if any(seat.on_gpu for seat in seats.values()) else ()
+
+    def suits(seat: SeatPlan) -> tuple[bool, int]:
+        """The largest seat that fits leaves the smaller ones to smaller nodes."""
+        fits = len(gpus) >= seat.degrees.cards and min(gpus) >= LEAST_MEMORY * seat.card_bytes
+        return fits or not seat.on_gpu, seat.cards * max(1, seat.card_bytes) * seat.on_gpu
+
+    # The nodes of one job start at the same moment, so each begins to look at another place.
+    ordered = list(seats)
+    node = os.environ.get("SLURM_NODEID", "")
+    first = int(node) % len(ordered) if node.isdecimal() else 0
+    ordered = ordered[first:] + ordered[:first]
+    return max(ordered, key=lambda folder: (running_join(folder) is None, *suits(seats[folder])))

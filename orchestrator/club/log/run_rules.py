@@ -1,0 +1,89 @@
+"""Pure rules for what a club's trustees agree on for one training run: changes of settings, and scores."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+from actors.steps.consensus.change_order import MAX_CHANGES, MAX_SETTINGS_BYTES
+from orchestrator.club.log.changes import AllowScores, Intention, SetSettings
+from orchestrator.club.log.state import ClubState
+from sharding.plan.steering import GO_BACK, MIX, STEERABLE
+
+MAX_EVALUATORS = 64
+ALREADY_AGREED = "The trustees have agreed on this change already."
+
+
+def why_not_set(state: ClubState, change: SetSettings) -> str:
+    """Return why a change of settings cannot follow on a state, as a sentence; empty if it can."""
+    if problem := _why_not_for_run(state, change.run):
+        return problem
+    keys = values_of(change).keys()
+    is_known = keys <= set(STEERABLE) or commit_of(change) is not None
+    if not keys or len(change.settings.encode()) > MAX_SETTINGS_BYTES or MIX in keys or not is_known:
+        return "It names no settings that a club can change while it trains."
+    if not 0 <= change.follows <= len(state.settings):
+        return "It follows on changes that the trustees have not agreed on."
+    # Requests have no order among them, so an old one could undo the newer one that was meant to correct it.
+    for later in state.settings[change.follows :]:
+        if later.settings == change.settings:
+            return ALREADY_AGREED
+        if both := sorted(keys & values_of(later).keys()):
+            return f"Another change of {both[0]} came first. See `tessera set`, and ask again."
+    if len(state.settings) >= MAX_CHANGES:
+        return f"The run has had {MAX_CHANGES} changes."
+    return ""
+
+
+def why_not_allowed(state: ClubState, change: AllowScores) -> str:
+    """Return the same for a budget of scores."""
+    if problem := _why_not_for_run(state, change.run):
+        return problem
+    if not 0 < change.tokens < 2**63 or max(len(change.name), len(change.grant)) > 200:
+        return "Its budget or its name is out of range."
+    if len(with_budget(state, change).scores) > MAX_EVALUATORS:
+        return f"At most {MAX_EVALUATORS} machines can evaluate a run."
+    return ""
+
+
+def with_budget(state: ClubState, change: AllowScores) -> ClubState:
+    """Return the state in which a grant has this budget, in place of an earlier one."""
+    others = (budget for budget in state.scores if budget.grant != change.grant)
+    return replace(state, scores=(*others, change))
+
+
+def values_of(change: SetSettings) -> dict[str, Any]:
+    """Return the settings of a change by their keys; none if they are malformed."""
+    try:
+        values = json.loads(change.settings)
+    except (ValueError, RecursionError):
+        return {}
+    return values if isinstance(values, dict) else {}
+
+
+def commit_of(change: SetSettings) -> int | None:
+    """Return the checkpoint to which a change sends the run back; None unless it does that, and nothing else."""
+    values = values_of(change)
+    commit = values.get(GO_BACK)
+    return commit if len(values) == 1 and type(commit) is int and commit >= 0 else None
+
+
+def commits_to_return_to(state: ClubState, intentions: Iterable[Intention]) -> set[int]:
+    """Return the checkpoints that these requests name, as far as the trustees can still agree to them."""
+    changes = (change for intention in intentions for change in intention.changes if isinstance(change, SetSettings))
+    return {
+        commit for change in changes if (commit := commit_of(change)) is not None and not why_not_set(state, change)
+    }
+
+
+def _why_not_for_run(state: ClubState, run: int) -> str:
+    if state.is_ordered_by_host:
+        return "This club's trustees are no members of it, so they cannot be asked from within."
+    notice = state.notice
+    has_cuts = notice.labs is not None and bool(notice.labs.cuts)  # a request outlasts a change of the cut
+    first = notice.in_training.first_timeline if notice.in_training and has_cuts else notice.first_timeline
+    if notice.in_training is None or not first <= run <= notice.first_timeline:
+        return "The training run that it is for has ended."
+    return ""

@@ -1,0 +1,245 @@
+"""The routes of the chat on a member's page."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import lru_cache
+from pathlib import Path
+from typing import Annotated, Any
+
+from aiohttp import web
+from pydantic import BaseModel, Field
+
+from orchestrator.club.member_page.access import VISITOR, Visitor
+from orchestrator.club.member_page.answering import ClubModel, Question, Turn, write_answer
+from orchestrator.club.member_page.chats import Chat, Chats, Message
+from orchestrator.club.member_page.conversations import Answer, Conversation
+from orchestrator.club.member_page.corrections import Corrections
+from orchestrator.club.member_page.histories import Histories
+from orchestrator.club.member_page.rendering import rendered
+from orchestrator.club.member_page.streaming import answer_lines, shown
+from orchestrator.inference.gateway.keys import KeyFile
+
+CLIENT_S = 60.0
+"""The time that a browser has to read on. It gets the rest of the answer when it asks again."""
+Change = Callable[[Callable[[], object]], Awaitable[None]]
+_stored_html = lru_cache(maxsize=1024)(rendered)
+"""Each change of a conversation sends all of it again."""
+
+
+class _Judgement(BaseModel):
+    turns: list[Turn]
+    better: str
+    worse: str | None = None
+    """The worse answer; None for a correction."""
+
+
+class _Verdict(BaseModel):
+    exchange: int
+    answer: Annotated[int, Field(ge=0, le=1)] = 0
+    correction: str | None = None
+    """The corrected answer; None if this answer is the better one of two."""
+
+
+class ChatRoutes:
+    """Lets each visitor use her own conversations.
+
+    Args:
+        folder: the member's.
+        keys: her API keys.
+        model_for: returns the way of a visitor to the model.
+        change: runs, in a thread, a function that changes what the club's panel shows.
+    """
+
+    def __init__(self, folder: Path, keys: KeyFile, model_for: Callable[[Visitor], ClubModel], change: Change) -> None:
+        self._model_for = model_for
+        self._change = change
+        self._chats = Chats()
+        self._corrections = Corrections(folder)
+        self._histories = Histories(folder, keys)
+
+    def add_to(self, router: web.UrlDispatcher) -> None:
+        """Add the routes."""
+        one = "/api/conversations/{name}"
+        router.add_post("/api/answer", self._answer)
+        router.add_get("/api/conversations", self._titles)
+        router.add_get(one, self._open)
+        router.add_get(one + "/answers/{answer:[01]}", self._follow)
+        router.add_put(one, _to_its_end(self._replace))
+        router.add_delete(one, _to_its_end(self._delete))
+        router.add_post(one + "/ask", _to_its_end(self._ask))
+        router.add_post(one + "/stop", _to_its_end(self._stop))
+        router.add_post(one + "/show", _to_its_end(self._show))
+        router.add_post(one + "/judge", _to_its_end(self._judge))
+        router.add_post("/api/feedback", self._add_feedback)
+        router.add_delete("/api/feedback/{name}", self._drop_feedback)
+
+    async def close(self) -> None:
+        """Store the answers that are under way."""
+        await self._chats.close()
+
+    async def _chat(self, request: web.Request) -> Chat:
+        return await asyncio.to_thread(self._histories.chat, request[VISITOR], request.match_info["name"])
+
+    async def _titles(self, request: web.Request) -> web.Response:
+        return web.json_response(await asyncio.to_thread(self._histories.titles, request[VISITOR]))
+
+    async def _revision(self, chat: Chat) -> str:
+        found = await asyncio.to_thread(chat.path.stat)
+        verdicts = await asyncio.to_thread(chat.verdicts.revision)
+        writing = self._chats.writing(chat)
+        is_under_way = writing is not None and not writing.has_ended
+        return f"{found.st_ino}-{found.st_mtime_ns}-{found.st_size}-{verdicts}-{is_under_way}"
+
+    async def _view(self, chat: Chat) -> web.Response:
+        revision = await self._revision(chat)  # first, so that a change in between is fetched again
+        conversation = await self._chats.load(chat)
+        writing = self._chats.writing(chat)
+        state = {
+            "revision": revision,
+            "under_way": None if writing is None or writing.has_ended else writing.place,
+            "problem": "" if writing is None else writing.problem,
+        }
+        branch = await asyncio.to_thread(lambda: _visible_branch(chat.verdicts.applied(conversation)))
+        return web.json_response(branch | state)
+
+    async def _open(self, request: web.Request) -> web.Response:
+        chat = await self._chat(request)
+        if request.query.get("known") == await self._revision(chat):
+            return web.json_response(None)
+        await self._chats.resume(chat, self._model_for(request[VISITOR]))
+        return await self._view(chat)
+
+    async def _replace(self, request: web.Request) -> web.Response:
+        whole = Conversation.model_validate_json(await request.read())
+        await self._chats.replace(await self._chat(request), whole)
+        return web.json_response({})
+
+    async def _delete(self, request: web.Request) -> web.Response:
+        chat = await self._chat(request)
+        await self._change(lambda: chat.verdicts.drop_those_of(chat.store, chat.name))  # they have its text
+        await self._chats.replace(chat, None)
+        return web.json_response({})
+
+    async def _ask(self, request: web.Request) -> web.Response:
+        chat = await self._chat(request)
+        message = Message.model_validate_json(await request.read())
+        await self._chats.ask(chat, message, self._model_for(request[VISITOR]))
+        return await self._view(chat)
+
+    async def _stop(self, request: web.Request) -> web.Response:
+        chat = await self._chat(request)
+        await self._chats.stop(chat)
+        return await self._view(chat)
+
+    async def _show(self, request: web.Request) -> web.Response:
+        chat = await self._chat(request)
+        place = _Verdict.model_validate_json(await request.read()).exchange
+        async with self._chats.changing(chat) as conversation:
+            conversation.shown = conversation.end_after(place)
+        return await self._view(chat)
+
+    async def _judge(self, request: web.Request) -> web.Response:
+        chat = await self._chat(request)
+        verdict = _Verdict.model_validate_json(await request.read())
+        async with self._chats.changing(chat) as conversation:
+            if (writing := self._chats.writing(chat)) and writing.place == verdict.exchange and not writing.has_ended:
+                raise ValueError("This answer is still under way. Wait for it, or stop it.")
+            as_shown = await asyncio.to_thread(chat.verdicts.applied, conversation)
+            better, worse = _better_and_worse(as_shown.at(verdict.exchange).answers, verdict)
+            turns = as_shown.turns(verdict.exchange)
+            await self._change(lambda: chat.verdicts.add(turns, better, worse))
+            exchange = conversation.at(verdict.exchange)
+            exchange.chosen = verdict.answer
+            exchange.is_judged = True
+            if verdict.correction is not None:
+                exchange.answers[verdict.answer].correction = verdict.correction
+        return await self._view(chat)
+
+    async def _follow(self, request: web.Request) -> web.StreamResponse:
+        writing = self._chats.writing(await self._chat(request))
+        place = int(request.match_info["answer"])
+        if writing is None or place >= len(writing.answers) or request.query.get("exchange") != str(writing.place):
+            return web.Response(status=204)
+        return await self._stream(request, writing.answers[place], writing.task)
+
+    async def _answer(self, request: web.Request) -> web.StreamResponse:
+        """Answer a program at once, and store nothing."""
+        question = Question.model_validate_json(await request.read())
+        model = self._model_for(request[VISITOR])
+        model.gateway()  # so that its refusal has a status
+        answer = Answer(state="waiting")
+        task = asyncio.create_task(write_answer(model, question, answer, wait_s=0))
+        try:
+            return await self._stream(request, answer, task)
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _stream(self, request: web.Request, answer: Answer, task: asyncio.Task[None]) -> web.StreamResponse:
+        response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
+        with contextlib.suppress(ConnectionError, TimeoutError):  # the tab is gone
+            await response.prepare(request)
+            async with contextlib.aclosing(answer_lines(answer, task)) as lines:
+                async for line in lines:
+                    async with asyncio.timeout(CLIENT_S):
+                        await response.write(line)
+        return response
+
+    async def _add_feedback(self, request: web.Request) -> web.Response:
+        said = _Judgement.model_validate_json(await request.read())
+        turns = [one.model_dump() for one in said.turns]
+        await self._change(lambda: self._corrections.add(request[VISITOR].owner, turns, said.better, said.worse))
+        return web.json_response({"html": await asyncio.to_thread(rendered, said.better)})
+
+    async def _drop_feedback(self, request: web.Request) -> web.Response:
+        visitor = request[VISITOR]
+        only_of = None if visitor.runs_commands else visitor.owner
+        await self._change(lambda: self._corrections.drop(request.match_info["name"], only_of))
+        return web.json_response({})
+
+
+def _to_its_end(
+    handler: Callable[[web.Request], Awaitable[web.Response]],
+) -> Callable[[web.Request], Awaitable[web.Response]]:
+    """Let a change be completed although its tab is reloaded or closed."""
+
+    async def shielded(request: web.Request) -> web.Response:
+        await request.read()
+        return await asyncio.shield(handler(request))
+
+    return shielded
+
+
+def _better_and_worse(answers: list[Answer], verdict: _Verdict) -> tuple[str, str | None]:
+    """Return the texts that a verdict is about. A correction has no worse one."""
+    if verdict.answer >= len(answers):
+        raise ValueError("This answer is not in the conversation. Reload the page.")
+    if verdict.correction is not None:
+        return verdict.correction, None
+    if [one.state for one in answers] != ["whole", "whole"]:
+        raise ValueError("Only two finished answers can be compared.")
+    return answers[verdict.answer].text, answers[1 - verdict.answer].text
+
+
+def _visible_branch(conversation: Conversation) -> dict[str, Any]:
+    following = conversation.following()
+    exchanges = []
+    for place in conversation.branch():
+        exchange = conversation.at(place)
+        beside = following[conversation.parent_of(place)]
+        newest = conversation.at(beside[-1])
+        is_further_try = beside[-1] != place and newest.question == exchange.question
+        has_failed = is_further_try and {one.state for one in newest.answers} == {"partial"}
+        exchanges.append(
+            exchange.model_dump()
+            | {
+                "place": place,
+                "beside": beside,
+                "failed_try": newest.answers[0].note if has_failed else "",
+                "answers": [shown(one, _stored_html(one.text)) for one in exchange.answers],
+            }
+        )
+    return {"exchanges": exchanges}

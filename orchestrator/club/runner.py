@@ -1,0 +1,200 @@
+"""`tessera host` and `tessera join` for a club: makes the role of this machine, and hands it to the one runner."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import fields
+
+from rich.console import Console
+
+from actors.serving.config import SHARED_SERVE_SETTINGS, ServeConfig
+from orchestrator.club.folder.club_folder import ClubFolder, club_named
+from orchestrator.club.folder.host_record import FILE, Training
+from orchestrator.club.folder.stored_state import approve_last_hosted, standing_of
+from orchestrator.club.formats.notice import is_signed_by
+from orchestrator.club.guest import GuestCommand
+from orchestrator.club.host import HostCommand, HostOptions, replace_command
+from orchestrator.club.job_end import begin_guests_job, fetch_held_mail
+from orchestrator.club.log.head import stored_head
+from orchestrator.club.remembered import OF_A_LAB
+from orchestrator.club.succession import is_succeeded, own_ticket
+from orchestrator.club.switcher import with_switches
+from orchestrator.club.switching.cuts import approved_plan
+from orchestrator.club.switching.stopping import note_first_start
+from orchestrator.club.system import CommandSystem
+from orchestrator.config.loading import as_settings
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.joining.background import Waiting
+from orchestrator.run.joining.role import Role as Role
+from orchestrator.run.joining.runner import take_part as take_part
+from orchestrator.run.joining.runner import take_part_in_locked as take_part_in_locked
+from orchestrator.run.joining.ticket_config import prepare
+from orchestrator.run.local.join_lock import running_join
+from orchestrator.run.participants.run_settings import flat
+from orchestrator.run.participants.tickets import Ticket
+
+OF_A_MACHINE = (
+    *("local.", "limits.", "telemetry.", "model.pretrained", "mesh.proxy"),
+    *(f"serve.{one.name}" for one in fields(ServeConfig) if one.name not in SHARED_SERVE_SETTINGS),
+)
+"""The settings of a former host that its machine keeps as a guest."""
+
+_STILL_TRAINING = (
+    "As far as this lab knows, the training has not ended, so this job takes part in it. If the job ends with it, "
+    "submit it again to train further."
+)
+
+
+def host(
+    config: RunConfig,
+    training: Training,
+    options: HostOptions,
+    given: frozenset[str],
+    console: Console,
+    system: CommandSystem,
+) -> int:
+    """Do what `tessera host` does with a loaded config; see `take_part`. A former host takes part as a guest.
+
+    Args:
+        config: with the defaults of a host, and with its custom parts.
+        training: as `training_of` has returned it.
+        options: of the command.
+        given: the keys of the settings that the user has set.
+        console: for the person.
+        system: of this machine.
+    """
+    if is_succeeded(training):
+        return _join_successor(training, config, options, given, console, system)
+    if _has_inherited_training(training, options, system):
+        if options.changes_version and not system.is_restarted:
+            console.print(_STILL_TRAINING, highlight=False, soft_wrap=True)
+        return _as_guest(training, config, options, given, console, system)
+    if not system.is_restarted and options.changes_version:
+        replace_command(config, training, options, given, console, system)
+    elif not system.is_restarted and _is_checked_early(training):
+        HostCommand(config, training, options, console, lambda text: None, given, system=system).check()
+
+    def role(waiting: Waiting) -> Role:
+        is_restarted = system.is_restarted
+        if not is_restarted:
+            fetch_held_mail(training.folder, system)
+            note_first_start(training.folder, system.place, system.clock.wall())
+        command = HostCommand(
+            config, training, options, console, waiting.note, given, is_restarted=is_restarted, system=system
+        )
+        return with_switches(command, waiting, config, system, continues=options.continues and not is_restarted)
+
+    return take_part("host", training.folder, config, role, console, system)
+
+
+def _is_checked_early(training: Training) -> bool:
+    """The lock's refusal would advise ending a lab's job, and a lab with several cuts may wait before its role does."""
+    club = ClubFolder.at(training.folder) if training.folder.exists() else None
+    if club is None or club.notice.labs is None:
+        return False
+    return running_join(training.folder) is not None or approved_plan(club) is not None
+
+
+def check_host(
+    config: RunConfig,
+    training: Training,
+    options: HostOptions,
+    given: frozenset[str],
+    console: Console,
+    system: CommandSystem,
+) -> int:
+    """Say whether `host` would start another run, and return 0 if so, and else 1. A running command goes on.
+
+    Raises ValueError and OSError for what `host` would refuse.
+    """
+    if not (training.folder / FILE).exists() or is_succeeded(training):
+        raise ConfigError(f"--check is for a club that has begun, and this machine hosts none called {config.run_id}.")
+    command = HostCommand(config, training, options, console, lambda text: None, given, system=system)
+    if command.asks_for_another_run():
+        console.print("The club would start again for this. Nothing has changed yet.", highlight=False)
+        return 0
+    further = " A further version needs new data, other settings, or a version to start from." * options.continues
+    console.print(f"The club has this already, so nothing changes.{further}", highlight=False, soft_wrap=True)
+    return 1
+
+
+def join(
+    ticket: Ticket,
+    settings: Sequence[str],
+    console: Console,
+    system: CommandSystem,
+    block: str = "",
+    *,
+    continues: bool = False,
+) -> int:
+    """Do what `tessera join` does with a club's ticket; see `take_part`.
+
+    block: a custom one that the run may use.
+    continues: whether a scheduler's job waits for the host's next run, although the training has ended.
+    """
+    folder = prepare(ticket)
+    own = system.ticket_config(ticket, folder, settings)
+
+    def role(waiting: Waiting) -> Role:
+        def check_block(config: RunConfig) -> None:
+            system.check_block(config, folder, block, console)
+
+        if not system.is_restarted:
+            begin_guests_job(folder, system, continues=continues)
+            note_first_start(folder, system.place, system.clock.wall())
+        command = GuestCommand(ticket, settings, waiting, console, system, check_block)
+        return with_switches(command, waiting, own, system, continues=continues and not system.is_restarted)
+
+    return take_part("join", folder, own, role, console, system)
+
+
+def _has_inherited_training(training: Training, options: HostOptions, system: CommandSystem) -> bool:
+    """Whether the labs switch between cuts in a training that a former host has begun, and the command leaves it so."""
+    head = stored_head(training.folder)
+    if head is None or not head.state.has_cuts or options.abandons:
+        return False
+    if is_signed_by(head.state.run.encode(), training.owner().ca_pem):
+        return False
+    if not options.changes_version:
+        return True
+    if not system.is_restarted:
+        fetch_held_mail(training.folder, system)
+    notice = club_named(f"{training.run_id}/{training.name}").notice
+    return (
+        notice.in_training is not None
+        and not standing_of(training.folder, training.folder / training.name, notice).has_finished
+    )
+
+
+def _join_successor(
+    training: Training,
+    config: RunConfig,
+    options: HostOptions,
+    given: frozenset[str],
+    console: Console,
+    system: CommandSystem,
+) -> int:
+    state = club_named(f"{training.run_id}/{training.name}").state()
+    text = f"{state.charter.host} is the host of {training.run_id} now. This machine takes part as a guest."
+    console.print(text, highlight=False, markup=False, soft_wrap=True)
+    if state.has_cuts:
+        approve_last_hosted(training.folder, state.charters)
+        given |= {"telemetry.output"}  # its report goes on
+    return _as_guest(training, config, options, given, console, system)
+
+
+def _as_guest(
+    training: Training,
+    config: RunConfig,
+    options: HostOptions,
+    given: frozenset[str],
+    console: Console,
+    system: CommandSystem,
+) -> int:
+    """Take part with the key and the certificate that this machine has. It needs no ticket."""
+    club = club_named(f"{training.run_id}/{training.name}")
+    kept = (*OF_A_MACHINE, *OF_A_LAB) if club.notice.labs else OF_A_MACHINE
+    own = ((key, value) for key, value in flat(as_settings(config)) if key in given and key.startswith(kept))
+    settings = [f"{key}={json.dumps(value)}" for key, value in own]
+    return join(own_ticket(training), settings, console, system, continues=options.continues)

@@ -1,0 +1,146 @@
+"""Reads the cuts that a notice has, and gives a lab the participants of its stages in one of them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from actors.interface.spec import STATES
+from actors.membership.view import Member
+from actors.participant.decision_archive import PENDING, publish
+from actors.participant.storage.state_dir import KEPT
+from actors.transport.tunnel.relay_pass import RelayPass
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import ascii_name
+from checkpoint.kept import WISHES
+from checkpoint.load import load_keys
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.charter import Charter
+from checkpoint.states.snapshot_folder import delete_snapshots_from
+from checkpoint.storage.store import Store
+from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.settings import KEEPERS, kept_url
+from orchestrator.club.formats.charters import install_succession, trustee_name
+from orchestrator.club.formats.labs import LabsPlan, SignedCut
+from orchestrator.club.formats.notice import Notice
+from orchestrator.club.log.changes import CutAnew
+from orchestrator.club.log.head import stored_head
+from orchestrator.club.switching.rule import CutSpeed
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.joining.state_disk import place_further_state
+from sharding.local_config import LocalOverride
+
+AWAITS_CUTS = "awaits.cuts"
+"""Marks the folder of a lab that has come to a training when that was cut anew."""
+
+
+def has_cuts(notice: Notice) -> bool:
+    """Whether the host has signed a notice with a cut for each majority."""
+    return notice.labs is not None and bool(notice.labs.cuts)
+
+
+def approved_plan(club: ClubFolder) -> LabsPlan | None:
+    """Return the cuts between which a club's training switches; None if it has one cut, or does not train."""
+    head = stored_head(club.folder)
+    plan = head.state.labs if head is not None else club.notice.labs
+    if plan is None or club.notice.in_training is None:
+        return None
+    return plan if plan.cuts or (club.folder / AWAITS_CUTS).exists() else None
+
+
+def labs_of(run: SignedCut | Notice) -> frozenset[str]:
+    """Return the names of the labs that have a stage in a cut, or in the run of a notice."""
+    return frozenset(FURTHER_MACHINE.sub("", founder.name) for founder in run.founders)
+
+
+def own_seats(notice: Notice, lab: str) -> list[Member]:
+    """Return a lab's participants in the run of a notice. The first one has the lab's name."""
+    own = (founder for founder in notice.founders if FURTHER_MACHINE.sub("", founder.name) == lab)
+    return sorted(own, key=lambda founder: founder.name)
+
+
+def is_possible(cut: SignedCut, charter: Charter) -> bool:
+    """Whether a cut's labs are all still members, and enough of the trustees to open the checkpoints of their run."""
+    are_members = all(charter.seat(founder.peer_id) is not None for founder in cut.founders)
+    return are_members and len(labs_of(cut)) >= max(charter.threshold, charter.quorum)
+
+
+def can_load(cut: SignedCut, club: ClubFolder, manifest: Manifest, charters: Sequence[Charter]) -> bool:
+    """Whether a cut's labs are sure to have all files of a checkpoint, and enough of its keys. Raises CheckpointError.
+
+    Any majority has, unless labs have come or gone since it was written.
+    """
+    labs = labs_of(cut)
+    terms = load_keys(Store.open(club.url), manifest).terms
+    trustees = {trustee_name(charters, key) for key in terms.trustees}
+    known = {ascii_name(seat.name): FURTHER_MACHINE.sub("", seat.name) for one in charters for seat in one.seats}
+    # Each writer of a sealed part has added a random word to its name.
+    signed = (part.writer.rpartition("-")[0] for stage in manifest.stages for part in stage.parts)
+    writers = {known.get(name, name) for name in signed}
+    keepers: int = club.notice.settings["checkpoint.keepers"]
+    if manifest.id.timeline < club.notice.first_timeline:  # an earlier run may have made fewer copies
+        keepers = min(keepers, KEEPERS)
+    return len(labs & trustees) >= terms.threshold and len(writers - labs) < keepers
+
+
+def cut_speeds(plan: LabsPlan, notice: Notice, may_begin: Callable[[SignedCut], bool]) -> tuple[list[CutSpeed], int]:
+    """Return what `SwitchRule` needs of each cut, and the number of the notice's. That may no longer be approved."""
+    speeds = [CutSpeed(labs_of(cut), cut.step_s if may_begin(cut) else math.inf) for cut in plan.cuts]
+    layers = tuple(notice.settings.get("layout.layers_per_stage", ()))
+    for number, cut in enumerate(plan.cuts):
+        if (cut.founding, cut.layers_per_stage) == (notice.founding, layers):
+            return speeds, number
+    return [*speeds, CutSpeed(labs_of(notice), math.inf)], len(speeds)
+
+
+def with_later_rules(config: RunConfig, later: CutAnew) -> RunConfig:
+    """Return a config with what the trustees have changed when they cut their training anew."""
+    layout = replace(config.layout, majority_cuts=True, max_model_share=later.limit)
+    return replace(config, layout=layout, checkpoint=replace(config.checkpoint, keepers=later.keepers))
+
+
+def with_layout(config: RunConfig, cut: SignedCut) -> RunConfig:
+    """Return a config with the stages of a cut."""
+    layers = list(cut.layers_per_stage)
+    return replace(config, layout=replace(config.layout, stages=len(layers), layers_per_stage=layers))
+
+
+def prepare_seats(folder: Path, notice: Notice) -> None:
+    """Make a lab's folder ready for its stages in the run of a notice. Raises OSError, ValueError."""
+    store = Store.open(str(folder / KEPT))
+    store.delete(path for path in store.files(WISHES) if path.startswith(mailbox.ASKING))  # those of ended processes
+    for seat in own_seats(notice, folder.name)[1:]:
+        participant = folder / seat.name
+        install_succession(participant, notice.charters)
+        RelayPass.parse(notice.relay_pass).save(participant)
+        place_further_state(folder, seat.name)
+
+
+def publish_decisions(folder: Path) -> None:
+    """Put the last decisions of a lab's ended participants into its store, for the reports of all. Raises OSError."""
+    store = Store.open(kept_url(folder))
+    for pending in folder.glob(f"*/{PENDING}"):
+        publish(pending.parent, store)
+
+
+def delete_earlier_snapshots(folder: Path) -> None:
+    """Delete the snapshots of a lab's participants, whose run is closed. Raises OSError."""
+    for states in folder.glob(f"*/{STATES}"):
+        delete_snapshots_from(states, 0)
+
+
+def with_own_seats(config: RunConfig, notice: Notice, lab: str) -> RunConfig:
+    """Return a lab's config with a participant for each of its stages. Several share its cards and its cores."""
+    assert notice.labs is not None
+    names = [seat.name for seat in own_seats(notice, lab)]
+    mesh = replace(config.mesh, participants=names, hands_over=True)
+    if len(names) == 1:
+        return replace(config, mesh=mesh)
+    degrees = {name: notice.labs.seats[name].degrees for name in names}
+    threads = max(1, config.local.threads * config.local.world_size // sum(one.cards for one in degrees.values()))
+    further = [LocalOverride(who=name, **vars(degrees[name])) for name in names[1:]]
+    local = replace(degrees[lab].applied_to(config.local), threads=threads)
+    return replace(config, mesh=mesh, local=replace(local, overrides=[*local.overrides, *further]))

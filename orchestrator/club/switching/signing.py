@@ -1,0 +1,74 @@
+"""A lab's signature of the next cut. Each lab derives the entry from the checkpoint's manifest, so they add up."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+from orchestrator.artifacts.trustee.key_folder import local_keys
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.settings import as_noticed
+from orchestrator.club.formats.notice import Notice, write_founders
+from orchestrator.club.log.changes import Intention, SwitchCut, Word
+from orchestrator.club.log.club_log import ClubLog
+from orchestrator.club.log.head import stored_head
+from orchestrator.club.log.state import ClubState
+from orchestrator.club.log.switch_rules import OF_A_START
+from orchestrator.club.log.voter_file import VoterFile
+from orchestrator.club.switching.carried import steered_start
+from orchestrator.club.switching.progress import RunNotes
+from orchestrator.club.switching.rule import Saved, Switch
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.participants.run_settings import shared_settings_of
+
+
+def sign_switch(club: ClubFolder, state: ClubState, switch: Switch) -> None:
+    """Close the run of a state at this lab, and sign how the next one begins. Raises ValueError, OSError.
+
+    The lab's participants must have ended. Signing the same again changes nothing.
+    """
+    settings = _start_settings(state, club.url, switch.checkpoint)
+    settings["checkpoint.first_timeline"] = switch.first_timeline
+    notes = RunNotes.read(club.folder, state.notice.number)
+    if not notes.has_closed:
+        replace(notes, has_closed=True).write(club.folder)
+    saved = switch.checkpoint
+    change = SwitchCut(switch.cut, json.dumps(settings, sort_keys=True), saved.changes, saved.rollbacks)
+    ClubLog(club.folder, state).answer(Intention((change,), after=state.entry), Word.AGREES)
+
+
+def has_old_folder(folder: Path, notice: Notice) -> bool:
+    """Whether a lab may have voted for entries of the log that its folder lacks. Raises OSError.
+
+    Its votes lie beside its trustee key. If they were restored too, only the other voters can tell.
+    """
+    head = stored_head(folder)
+    charters = head.state.charters if head else notice.charters
+    for key in local_keys(folder):
+        if key.key.public not in charters[-1].trustee_keys:
+            continue
+        record = VoterFile(key.path).read(charters[0].digest)
+        if record.number > (head.state.entry if head else 0) + 1:
+            return True
+        # Before the first entry, nobody answers a voter that recovers.
+        if head is not None and record.is_recovering and not record.votes_from:
+            return True
+    return False
+
+
+def _start_settings(state: ClubState, url: str, saved: Saved) -> dict[str, object]:
+    """Return the settings with which a run continues a checkpoint of the run of a state, by their keys."""
+    notice = state.notice
+    config = steered_start(as_noticed(RunConfig(), notice), state.run_settings, saved)
+    store = replace(config.checkpoint, url="", resume=url, resume_timeline=saved.timeline, resume_commit=saved.commit)
+    # This chooses as a founder's site does, which takes the owner's key from its roster.
+    with tempfile.TemporaryDirectory() as folder:
+        write_founders(Path(folder), notice)
+        mesh = replace(config.mesh, hosted=False, invitation_dir=folder, contacts=list(notice.contacts))
+        resumed = resolve_checkpoint(replace(config, checkpoint=store, mesh=mesh))
+    if resumed.checkpoint.resume_manifest != saved.manifest:
+        raise ConfigError(f"this lab has another manifest of step {saved.commit} than the others")
+    return {key: value for key, value in shared_settings_of(resumed).items() if key.startswith(OF_A_START)}

@@ -1,0 +1,152 @@
+"""Reads a member's file with the club's tokenizer, and shows what the model would get of it."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from rich.console import Console
+
+from orchestrator.artifacts.export.sample_display import show_samples
+from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.start import printable
+from orchestrator.club.versions.contributions import MAX_BYTES, MAX_WAITING, Contribution, Contributions, State
+from orchestrator.club.versions.feedback import Feedback
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.conversations import IS_PREFERENCE
+from orchestrator.data.corpus.pairs import PAIR_FIELD
+from orchestrator.data.corpus.portable import write_portable
+from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.migrations.stored_settings import completed
+from orchestrator.run.preparation.data_summary import file_lines, reading_lines
+from orchestrator.telemetry.format.text import size
+from sharding.train_config import TrainConfig
+
+CHAT_TOKENS = 4096
+"""A file is checked with rows of this length, since a later version may have longer ones than the last."""
+
+
+def check_file(club: ClubFolder, path: Path, field: str, samples: int, console: Console) -> str:
+    """Print what `tessera data` would, and return the field that the file is read with. Raises ValueError, OSError."""
+    with _checked(club, path, field, samples, console) as (sent, sent_field):
+        for old in _outdated_by(club, path):
+            _say(
+                console, f"It judges a conversation of {old.code} anew, so it replaces that file, with its other rows."
+            )
+        return sent_field if sent == path else field
+
+
+def offer_file(club: ClubFolder, path: Path, field: str, samples: int, console: Console) -> Contribution:
+    """Check a file and offer it. The host's own needs no verdict. Raises ValueError, OSError."""
+    known = Contributions(club)
+    feedback = Feedback(club.folder)
+    outdated = _outdated_by(club, path)
+    feedback.prepare(path, (old.code for old in outdated))
+    with _checked(club, path, field, samples, console) as (sent, sent_field):
+        one = known.offer(sent, sent_field, path.name)
+    if known.is_host:
+        known.decide(one, is_accepted=True)
+    for old in outdated:  # or her earlier answer would be learned beside her newer one
+        if old.code != one.code:
+            known.withdraw(old)
+    feedback.mark_sent(path, one.code)
+    return one
+
+
+def _outdated_by(club: ClubFolder, path: Path) -> list[Contribution]:
+    offered = (one for one in Contributions(club).all() if one.state in (State.WAITING, State.ACCEPTED))
+    own = {one.code: one for one in offered if one.is_own}
+    return [own[code] for code in Feedback(club.folder).outdated_by(path, own)]
+
+
+@contextlib.contextmanager
+def _checked(club: ClubFolder, path: Path, field: str, samples: int, console: Console) -> Iterator[tuple[Path, str]]:
+    """Yield the file that is sent, and its field. Of an export or a document, that has only what is learned."""
+    if not path.is_file():
+        raise ConfigError(
+            f"{path} is no file. Name one file of text, JSON, CSV or Parquet, a document, or the export of a chat."
+        )
+    with tempfile.TemporaryDirectory() as folder:
+        sent = Path(folder, "rows.jsonl")
+        notes = Notes()
+        try:
+            is_rewritten = write_portable(path, field, sent, notes)
+        except DataError as error:
+            raise DataError(_with_flags(str(error))) from None
+        if is_rewritten:
+            field = "text"
+            for line in reading_lines(notes, path.name, 0):
+                _say(console, _with_flags(line))
+            _say(console, f"Only the text to learn from is sent, and nothing else of {path.name}.")
+            if notes.total(Topic.EXPORTED):
+                _say(console, "That is all these chats, with whatever you have told the assistant about other people.")
+        else:
+            sent = path
+        if (length := sent.stat().st_size) > MAX_BYTES:
+            has = f"{path} has {size(length)}{' of text' * is_rewritten}, and a file may have {size(MAX_BYTES)}"
+            raise ConfigError(f"{has}. {'Divide' if is_rewritten else 'Compress or divide'} it.")
+        field = PAIR_FIELD if not is_rewritten and _has_pairs(club, sent, field) else field
+        _show(club, sent, sent.name, field, samples, console)
+        yield sent, field
+
+
+def _with_flags(message: str) -> str:
+    return message.replace("set data.field=", "add --field ").replace("data.field=", "--field ")
+
+
+def _say(console: Console, line: str) -> None:
+    console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+
+def show_contribution(
+    club: ClubFolder, known: Contributions, one: Contribution, samples: int, console: Console
+) -> None:
+    """Print a summary and samples of a file that has arrived. Raises ValueError, OSError."""
+    if one.state is State.WITHDRAWN:
+        raise ConfigError(f"{one.person} has withdrawn {one.file}.")
+    if (path := known.path(one)) is None and one.state is not State.DECLINED:
+        when = "while both machines are on"
+        if known.is_queued(one):
+            when = f"once the host has decided on others: only {MAX_WAITING} files of one person are fetched at a time"
+        raise ConfigError(f"Only {known.arrived(one):.0%} of {one.file} is here. It comes {when}.")
+    if path is not None:  # a declined one was deleted, and is fetched again
+        _show(club, path, one.file, one.field, samples, console)
+
+
+def _has_pairs(club: ClubFolder, path: Path, field: str) -> bool:
+    """Raises ValueError for a file that begins with a pair, but cannot be read as pairs."""
+    try:
+        return bool(OpenTokens(*_settings(club, path, PAIR_FIELD))().description.train_windows)
+    except ValueError as as_pairs:
+        try:
+            OpenTokens(*_settings(club, path, field)).corpora(lambda: None)
+        except ValueError as as_text:  # any other error is raised when the file is shown
+            if IS_PREFERENCE in str(as_text):
+                raise as_pairs from None
+        return False
+
+
+def _settings(club: ClubFolder, path: Path, field: str) -> tuple[DataConfig, TrainConfig]:
+    hashed = club.notice.data.tokenizer_hash
+    train = TrainConfig(seq_len=completed(club.notice.settings)["train.seq_len"], validate_every=0)
+    if field == PAIR_FIELD:
+        train = replace(train, objective="dpo", seq_len=max(train.seq_len, CHAT_TOKENS))
+    return DataConfig(str(path), field, stored_tokenizer(club.url, hashed), holdout=0.0, tokenizer_hash=hashed), train
+
+
+def _show(club: ClubFolder, path: Path, name: str, field: str, samples: int, console: Console) -> None:
+    data, train = _settings(club, path, field)
+    if OpenTokens(data, train).corpora(lambda: None)[0].index is not None:
+        train = replace(train, seq_len=max(train.seq_len, CHAT_TOKENS))
+    tokens = OpenTokens(data, train)()
+    found = tokens.description
+    for line in file_lines(found, replace(RunConfig(), data=data, train=train), name):
+        _say(console, line)
+    show_samples(tokens, min(samples * (1 + found.has_pairs), found.train_windows), console)

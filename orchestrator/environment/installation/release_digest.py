@@ -1,0 +1,3 @@
+"""What the last release consists of. Run as a program, `own_wheel.py` prints the value for a new one."""
+
+RELEASE_DIGEST = ""

@@ -1,0 +1,1 @@
+"""The extension for runs that strangers may join: admission, contributors and the public page."""

@@ -1,0 +1,1 @@
+"""A contributor's machine: its account, its GPUs, and its wait for admission."""

@@ -1,0 +1,134 @@
+"""Each account's credit and rank, for a door to tell its contributors."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from actors.steps.consensus.decision import Decision
+from actors.transport.security.identity import authority_id
+from orchestrator.open_run.public_page.folder import SUMMARY, PageFolder
+from orchestrator.open_run.public_page.segments import start_id
+from orchestrator.open_run.public_page.standings import Standings
+from orchestrator.open_run.public_page.summary import Row, Summary, rows_of
+from orchestrator.telemetry.ledger.ledger_file import Ledger
+from orchestrator.telemetry.ledger.ledger_tail import LedgerTail, ledgers_in
+
+log = logging.getLogger("tessera.page")
+INTERVAL_S = 15.0
+SEGMENT_SLOTS = 256
+"""After a rollback or a conviction, decisions are read again in pieces of this many."""
+
+
+@dataclass(frozen=True)
+class Leaderboard:
+    """The contributors' rows by account, and the number of all who have credit."""
+
+    rows: dict[str, Row] = field(default_factory=dict)
+    ranked: int = 0
+
+    @classmethod
+    def of(cls, rows: list[Row], omitted: int = 0) -> Leaderboard:
+        """Return it without the founders."""
+        ranked = {row.account: row for row in rows if row.rank}
+        return cls(ranked, len(ranked) + omitted)
+
+
+class CreditWatch:
+    """Follows the leaderboard of the run's page. Without one, it counts this site's ledgers by the same rule.
+
+    Args:
+        run_id: of the run.
+        owner: the public key of its owner.
+        page: the folder or URL to which the owner's site writes; empty without one.
+        report: the folder with this site's ledgers.
+    """
+
+    def __init__(self, run_id: str, owner: str, page: str, report: Path) -> None:
+        self._run = (run_id, owner)
+        self._page = page
+        self._report = report
+        self._count: _LedgerCount | None = None
+        self.leaderboard = Leaderboard()
+        """The newest one that could be read."""
+
+    @contextlib.contextmanager
+    def following(self) -> Iterator[None]:
+        """Refresh in a thread while the block lasts."""
+        ended = threading.Event()
+
+        def follow() -> None:
+            while not ended.wait(INTERVAL_S):
+                self.refresh()
+
+        threading.Thread(target=follow, name="tessera-credit", daemon=True).start()
+        try:
+            yield
+        finally:
+            ended.set()
+
+    def refresh(self) -> None:
+        """Read what is new. After a failure, the leaderboard stays as it was."""
+        try:
+            data = PageFolder(self._page).read(SUMMARY) if self._page else None
+            summary = None if data is None else TypeAdapter(Summary).validate_json(data)
+            if summary is not None and (summary.run_id, summary.owner) == self._run:
+                self.leaderboard = Leaderboard.of(summary.leaderboard, summary.omitted_rows)
+                return
+            self._count = self._count or _LedgerCount(self._report, self._run)
+            self.leaderboard = Leaderboard.of(self._count.rows())
+        except (OSError, ValueError):
+            log.debug("The contributors' credit cannot be read", exc_info=True)
+            self._count = None
+
+
+class _LedgerCount:
+    """The standings of the ledgers in a report folder. After an error, it must not be used any more."""
+
+    def __init__(self, report: Path, run: tuple[str, str]) -> None:
+        self._run = run
+        self._standings = Standings()
+        self._paths: dict[str, Path] = {}
+        """The id of each start -> its ledger."""
+        *earlier, self._newest = ledgers_in(report)
+        for path in earlier:
+            self._follow(path, LedgerTail(path), is_complete=True)
+        self._tail = LedgerTail(self._newest)
+
+    def rows(self) -> list[Row]:
+        """Count the new decisions, and return the leaderboard."""
+        self._follow(self._newest, self._tail, is_complete=False)
+        return rows_of(self._standings)
+
+    def _follow(self, path: Path, tail: LedgerTail, *, is_complete: bool) -> None:
+        tail.look()
+        genesis = tail.genesis
+        if genesis is None or (genesis.run_id, authority_id(genesis.authority.encode())) != self._run:
+            return
+        standings = self._standings
+        start = start_id(genesis)
+        if start not in self._paths:
+            if path in self._paths.values():
+                raise ValueError("a new start has renamed the ledger of the last one")
+            self._paths[start] = path
+            standings.begin(genesis, self._read)
+        newest = standings.starts[-1]
+        if newest.id != start:
+            return
+        for proven in tail.after(newest.last_slot, is_complete=is_complete):
+            is_full = not newest.segments or proven.decision.slot >= newest.segments[-1].first_slot + SEGMENT_SLOTS
+            standings.add(proven.decision, len(newest.segments) - (not is_full), self._read)
+
+    def _read(self, start: str, number: int) -> Iterator[Decision]:
+        segment = next(known for known in self._standings.starts if known.id == start).segments[number]
+        path = self._paths[start]
+        ledger = Ledger(path.parent, path.name)
+        return (
+            proven.decision for proven in ledger.select(lambda slot: segment.first_slot <= slot <= segment.last_slot)
+        )

@@ -1,0 +1,155 @@
+"""`tessera doctor`: runs all checks and prints what they find."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
+
+from actors.transport.connections.proxy import means_no_proxy, use_proxy
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.doctor.device_proof import check_own_devices
+from orchestrator.run.doctor.finding import Finding, Level
+from orchestrator.run.doctor.greeting import Greeter, greet_all
+from orchestrator.run.doctor.line import check_line
+from orchestrator.run.doctor.machine import (
+    check_devices,
+    check_folders,
+    check_memory,
+    check_open_files,
+    check_packages,
+    check_processor,
+    check_proxy,
+    check_proxy_variables,
+    check_ray_token,
+    check_route,
+    check_shared_memory,
+    check_wsl,
+)
+from orchestrator.run.doctor.path import check_path, check_speed, measure_speed, observe
+from orchestrator.run.doctor.reachability import check_participant, invited_greeter, other_addresses, reachable
+from orchestrator.run.doctor.relay import relay_finding
+
+COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold red"}
+
+
+def examine(
+    config: RunConfig, addresses: Sequence[str], greeter: Greeter | None = None, measured: Sequence[str] = ()
+) -> Iterator[Finding]:
+    """Yield what is found, one check after the other. Raises ConfigError for an invitation that cannot be read."""
+    use_proxy(config.mesh.proxy)
+    yield from check_packages()
+    yield from check_devices()
+    yield from check_wsl()
+    yield from check_processor()
+    yield from check_memory()
+    yield from check_shared_memory(config)
+    yield from check_open_files()
+    yield from check_folders(config)
+    yield from check_route()
+    yield from check_proxy(connects=True)
+    yield from check_ray_token(config.ray.address)
+    known = list(dict.fromkeys([*other_addresses(config), *addresses]))
+    if greeter is None:
+        for address in known:
+            for finding in check_participant(address):
+                yield finding
+                if finding.level is Level.GOOD and address in addresses:
+                    yield from check_line(invited_greeter(config), address)
+        return
+    greeted = greet_all(greeter, known)
+    accepting = [one.about for one in greeted if one.level is Level.GOOD]
+    for one in greeted:  # one participant is enough to join
+        yield dataclasses.replace(one, level=Level.WARNING) if accepting and one.about not in accepting else one
+    if config.mesh.hosted and not accepting:  # a ticket's first address may be a relay, which answers without members
+        relay = relay_finding(known[0], greeter.identity)
+        if relay.level is not Level.PROBLEM:
+            yield relay
+    if accepting:
+        yield from check_path(observe(greeter, accepting))
+        yield from check_speed(measure_speed(greeter, accepting))
+        with reachable(config, greeter, accepting) as (_, finding):
+            yield finding
+    for address in accepting:
+        if address in measured:
+            yield from check_line(greeter, address)
+
+
+def warn_of_unused_proxies(setting: str) -> None:
+    """Write a line to the standard error for each proxy variable that is ignored. `setting` is that of `mesh.proxy`."""
+    if means_no_proxy(setting):
+        return
+    for one in check_proxy_variables():
+        sys.stderr.write(f"tessera: warning: {one.text}. {one.remedy}.\n")
+
+
+def check_before_hosting(config: RunConfig, console: Console) -> None:
+    """Print what Windows has to allow for the host's ports. Raises ConfigError for a wrong GPU."""
+    for one in check_wsl(lan=config.serve.lan):
+        if one.level is not Level.GOOD:
+            _say(one, console)
+    check_own_devices(config, console)
+
+
+def check_before_joining(config: RunConfig, console: Console) -> None:
+    """Do the quick checks, and print what is wrong. Raises ConfigError for an unusable folder or a wrong GPU."""
+    windows = check_wsl(lan=config.serve.lan)
+    for one in (*check_packages(), *windows, *check_memory(), *check_shared_memory(config), *check_open_files()):
+        if one.level is not Level.GOOD:
+            _say(one, console)
+    for one in check_folders(config):
+        if one.level is Level.PROBLEM:
+            raise ConfigError(f"This machine cannot join: {one.text}. {one.remedy}.")
+    check_own_devices(config, console)
+
+
+def show_connection(greeter: Greeter, accepting: Sequence[str], console: Console) -> None:
+    """Measure clock, router and rates against the participants at these addresses; print rates and warnings."""
+    speed = measure_speed(greeter, accepting)
+    rates = check_speed(dataclasses.replace(speed, loss=None)) if speed else ()  # the test itself causes some loss
+    for one in (*check_path(observe(greeter, accepting)), *rates):
+        if one.level is not Level.GOOD or one.about == "rates":
+            _say(one, console)
+
+
+def _say(one: Finding, console: Console) -> None:
+    text = f"Warning ({one.about}): {one.text}. {one.remedy}." if one.remedy else f"{one.about.title()}: {one.text}."
+    console.print(text, highlight=False, markup=False, soft_wrap=True)
+
+
+def show_findings(
+    config: RunConfig,
+    addresses: Sequence[str],
+    greeter: Greeter | None = None,
+    *,
+    as_json: bool,
+    console: Console,
+    measured: Sequence[str] = (),
+    further: Iterable[Finding] = (),
+) -> int:
+    """Print what is found; return 1 if there is a problem, else 0.
+
+    Args:
+        config: settings of the run; the defaults for none.
+        addresses: `host:port` of participants to reach.
+        greeter: whoever has a ticket, to ask the participants of its run whether they accept it.
+        as_json: print JSON instead of a table.
+        console: for the table.
+        measured: with a ticket, those of the addresses to which the line is measured. Without one, all are.
+        further: findings of the caller's own checks, which come last.
+    """
+    findings = [*examine(config, addresses, greeter, measured), *further]
+    if as_json:
+        sys.stdout.write(json.dumps([dataclasses.asdict(one) for one in findings], indent=1) + "\n")
+    else:
+        table = Table.grid(padding=(0, 2))
+        for one in findings:
+            text = f"{escape(one.text)}\n[dim]{escape(one.remedy)}.[/]" if one.remedy else escape(one.text)
+            table.add_row(f"[{COLOURS[one.level]}]{one.level.value}[/]", escape(one.about), text)
+        console.print(table, highlight=False)
+    return int(any(one.level is Level.PROBLEM for one in findings))

@@ -1,0 +1,115 @@
+"""Changes of settings and budgets of scores in a club's log, and the commands that ask for them."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from actors.participant.storage.agreed_file import Agreed
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.log.changes import AllowScores, SetSettings
+from orchestrator.club.log.rules import NotReadyError, fold
+from orchestrator.club.log.state import ClubState
+from orchestrator.club.people import setting_requests
+from orchestrator.club.people.governance import run_change_lines
+from tests.orchestrator.club.homes import Homes
+from tests.orchestrator.club.test_governance import approve, order
+from tests.orchestrator.club.test_log import club, signed
+from tests.releases.clubs import LEVEL_15, PEOPLE, site_folder, unpack_club
+
+RUN = 7
+
+
+@pytest.fixture
+def training(monkeypatch):
+    head = {"model.vocab_size": 100, "model.hidden_size": 10}
+    notice = SimpleNamespace(in_training=1, first_timeline=RUN, settings=head, labs=None)
+    monkeypatch.setattr(ClubState, "notice", notice)
+    return club()
+
+
+def change(values, follows=0, run=RUN):
+    return SetSettings(run, json.dumps(values), follows)
+
+
+def agreed(state, asked):
+    return fold(state, signed(state, asked, "Ada Bo"))
+
+
+@pytest.mark.parametrize("asked", [change({"optimizer.lr": 0.1}), AllowScores(RUN, "Bo", "grant", 5)])
+def test_it_takes_a_majority_of_the_trustees_with_or_without_the_host(training, asked):
+    with pytest.raises(NotReadyError):
+        fold(training, signed(training, asked, "owner Eve"))
+    after = agreed(training, asked)
+    assert (*after.settings, *after.scores) == (asked,)
+
+
+@pytest.mark.parametrize(
+    ("asked", "words"),
+    [
+        (change({"optimizer.lr": 0.1}, run=RUN - 1), "has ended"),
+        (change({"model.num_layers": 2}), "no settings"),
+        (change({"data.mix": []}), "no settings"),
+        (SetSettings(RUN, "[", 0), "no settings"),
+        (change({"optimizer.lr": 0.1}, follows=1), "have not agreed"),
+        (AllowScores(RUN, "Bo", "grant", 0), "out of range"),
+    ],
+)
+def test_no_consent_makes_a_wrong_request_count(training, asked, words):
+    after = agreed(training, asked)
+    assert words in after.settled[-1].problem and not (after.settings or after.scores)
+
+
+def test_an_old_request_cannot_undo_a_newer_change_of_the_same_setting(training):
+    state = agreed(training, change({"optimizer.lr": 0.1}))
+    assert "came first" in agreed(state, change({"optimizer.lr": 0.2})).settled[-1].problem
+    assert len(agreed(state, change({"train.steps": 9})).settings) == 2
+    assert len(agreed(state, change({"optimizer.lr": 0.2}, follows=1)).settings) == 2
+
+
+def test_a_club_that_uses_neither_has_the_state_of_earlier_releases(training):
+    assert not {"settings", "scores"} & json.loads(training.text).keys()
+
+
+def test_trustees_are_warned_when_all_budgets_together_endanger_the_head(training):
+    first = AllowScores(RUN, "Bo", "first", 60)
+    state = agreed(training, first)
+    assert "Warning" not in " ".join(run_change_lines(state, replace(first, tokens=100)))
+    assert "Warning" in " ".join(run_change_lines(state, AllowScores(RUN, "Ada", "second", 60)))
+
+
+@pytest.mark.slow
+@pytest.mark.connected
+def test_people_agree_on_a_change_while_no_job_runs_but_only_from_level_16_on(under_way, capsys, monkeypatch):
+    order(under_way)
+    under_way.at("Ada")
+    for command in (["set", "club", "optimizer.lr=0.001"], ["trustee", "grant", "club", "--training", "--tokens", "9"]):
+        assert "this needs level 16" in under_way.run(capsys, *command, code=2)
+
+    stored = setting_requests.last_decision
+    monkeypatch.setattr(setting_requests, "last_decision", lambda *place: replace(stored(*place), level=16))
+    assert "cannot change" in under_way.run(capsys, "set", "club", "data.mix=[{source: a}]", code=2)
+    mistake = re.search(r"code is (\S+)\.", under_way.run(capsys, "set", "club", "optimizer.lr=0.002"))[1]
+    printed = under_way.run(capsys, "set", "club", "optimizer.lr=0.001")
+    assert f"{mistake} is withdrawn" in printed and "It needs 1 more" in printed
+    assert "Waiting for 1 more" in under_way.run(capsys, "set", "club")
+
+    approve(under_way, capsys, "Bo", printed)
+    run = ClubFolder.find("club").notice.first_timeline
+    for name in PEOPLE:
+        ((settings, _),) = Agreed.read(site_folder(under_way.at(name)), run).changes
+        assert json.loads(settings) == {"optimizer.lr": 0.001}
+    assert "Agreed, from the next step on" in under_way.run(capsys, "set", "club")
+
+
+@pytest.mark.slow
+@pytest.mark.connected
+@pytest.mark.parametrize("setting", ["train.max_spike_rollbacks=1", "serve.after_training=false"])
+def test_a_next_version_has_no_setting_that_members_of_the_last_release_would_refuse(tmp_path, monkeypatch, setting):
+    homes = Homes(unpack_club(LEVEL_15, tmp_path), monkeypatch)
+    with pytest.raises(ValueError, match=r"needs level 16: leave it out until Ada and Bo have"):
+        homes.start_host(setting, "train.objective=next-token", continues=True)
