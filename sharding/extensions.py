@@ -1,0 +1,67 @@
+"""The hooks through which extensions reach the core, which neither imports nor names them.
+
+The core declares a hook beside the code that calls it:
+
+    FEATURES: Hook[FeatureMaker] = Hook("orchestrator", "driver_hooks", "features")
+
+Any folder of that package fills it by having `driver_hooks.py` with a function `features`. Hooks are found as files,
+and not as entry points, because a Ray job runs from an uploaded checkout in which nothing is installed. Removing an
+extension's folder therefore removes what it adds.
+
+A hook's modules are imported when it is first used. One that every run or command uses has to be light: it imports
+its extension's libraries only once it has found that they are needed.
+
+This module is in the lowest package, so that all others can declare hooks. Users' own code comes through `parts.py`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class MissingExtensionError(ValueError):
+    """A setting or a call needs an extension whose folder is absent. The message is one sentence for the user."""
+
+    @classmethod
+    def needed_by(cls, purpose: str) -> MissingExtensionError:
+        """Return the error for a setting or a call, which `purpose` names as the user knows it."""
+        return cls(f"{purpose} needs an extension that this copy of Tessera lacks: install the whole of tessera-train.")
+
+
+@dataclass(frozen=True)
+class Hook(Generic[T]):
+    """The objects of type `T` that are called `PACKAGE.*.MODULE.NAME`."""
+
+    package: str
+    """The package whose folders are searched. Deeper folders are not."""
+    module: str
+    """The file in an extension's folder, without `.py`. Hooks that are needed at the same time share one."""
+    name: str
+    """The function or constant in that file. An extension leaves out those that it does not need."""
+
+    def all(self) -> list[T]:
+        """Return what each extension offers, in the order of their folders' names. That may be nothing."""
+        modules = _modules(self.package, self.module)
+        return [getattr(module, self.name) for module in modules if hasattr(module, self.name)]
+
+    def require(self, purpose: str) -> T:
+        """Return what the one extension offers that fills this hook. Raises MissingExtensionError about `purpose`."""
+        offered = self.all()
+        if not offered:
+            raise MissingExtensionError.needed_by(purpose)
+        (only,) = offered
+        return only
+
+
+@cache
+def _modules(package: str, module: str) -> tuple[ModuleType, ...]:
+    (root,) = import_module(package).__path__
+    folders = sorted(path.parent.name for path in Path(root).glob(f"*/{module}.py"))
+    return tuple(import_module(f"{package}.{folder}.{module}") for folder in folders)
