@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.progress import track
 
-from actors.keeping.courier import PostOffice
+from actors.club.courier import PostOffice
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.security.identity import Identity

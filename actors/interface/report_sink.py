@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from actors.accounting.tallies import Tally
 from actors.interface.status import Event, MeshStatus
+from actors.interface.tallies import Tally
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 

@@ -10,11 +10,11 @@ from actors.interface.config import MeshConfig
 from actors.interface.fault_schedule import Fault
 from actors.interface.listen_address import NOWHERE, ListenAddress
 from actors.interface.report_sink import ReportSinkOpener
+from actors.interface.serve_config import ServeConfig
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.site import Site, awaited_founders
 from actors.interface.token_source import TokenSourceOpener
 from actors.limits.config import LimitsConfig
-from actors.serving.config import ServeConfig
 from actors.steps.averaging.formats import EXACT_HOST_S, ROUNDED_HOST_S, rounded_bytes
 from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of

@@ -13,9 +13,9 @@ import actors.steps.durability.messages
 import actors.steps.forwarding.messages
 import actors.steps.pipeline.messages
 import actors.steps.state_transfer.messages  # noqa: F401
-from actors.accounting.messages import AccountingMessage
+from actors.inference.accounting.messages import AccountingMessage
+from actors.inference.serving.messages import ServingMessage
 from actors.keeping.listing import FilesKept
-from actors.serving.messages import ServingMessage
 from actors.steps.schema.message import Channel, Message
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from actors.inference.serving.messages import ServingMessage
+from actors.inference.serving_admission import ServingAdmission
 from actors.interface.counted_tokens import TRIMMED_TO, plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
-from actors.messaging.serving_admission import ServingAdmission
-from actors.serving.messages import ServingMessage
 from actors.steps.averaging.formats import largest_rounded_chunk
 from actors.steps.averaging.messages import CodecSums, GradientSlice, SumTerm
 from actors.steps.checks.messages import Recorded

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import TypeVar
 
+from actors.club.decision_archive import DecisionArchive
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.status import Event, PollAnswer, RunPhase
-from actors.participant.decision_archive import DecisionArchive
 from actors.participant.decision_history import DecisionHistory
 from actors.run_events.base import RunEvent
 from actors.run_events.membership import MemberJoined

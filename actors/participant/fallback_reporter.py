@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from actors.accounting.accounts import AccountsNews
 from actors.faults.log import FaultLog
+from actors.inference.accounting.accounts import AccountsNews
 from actors.interface.report_sink import ReportSink
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import Event, MeshStatus, RunPhase

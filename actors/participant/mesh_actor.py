@@ -30,11 +30,11 @@ from actors.steps.durability.last_save import longest_stop_s
 from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:
-    from actors.accounting.accounts import AccountsNews
-    from actors.accounting.key_list import KeyList
+    from actors.inference.accounting.accounts import AccountsNews
+    from actors.inference.accounting.key_list import KeyList
+    from actors.inference.gateway_socket import GatewayAccess
     from actors.interface.spec import ParticipantSpec
     from actors.interface.status import MeshStatus, PollAnswer
-    from actors.participant.gateway_socket import GatewayAccess
     from actors.steps.consensus.proof import ProvenDecision
 
 MAX_CALLS = 64

@@ -18,12 +18,15 @@ from typing import Any, TypeVar
 
 import ray
 
-from actors.accounting.accounts import AccountsNews
-from actors.accounting.key_list import KeyList
+from actors.club.notice_answer import notice_answer
 from actors.discovery.lan import keep_announced
 from actors.discovery.own_address import follow_address
 from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
 from actors.faults.log import FaultLog
+from actors.inference.accounting.accounts import AccountsNews
+from actors.inference.accounting.key_list import KeyList
+from actors.inference.gateway_socket import GatewayAccess, GatewaySocket
+from actors.inference.processors import shared_device
 from actors.interface.errors import CannotStartError
 from actors.interface.listen_address import AUTO
 from actors.interface.spec import ParticipantSpec
@@ -37,10 +40,8 @@ from actors.messaging.tensor_admission import most_kept
 from actors.participant.checkpoints import keep_claim
 from actors.participant.event_log import EventLog
 from actors.participant.fallback_reporter import FallbackReporter
-from actors.participant.gateway_socket import GatewayAccess, GatewaySocket
 from actors.participant.node_warning import leave_in_time
 from actors.participant.node_watch import watch_node
-from actors.participant.notice_answer import notice_answer
 from actors.participant.preemption import CLOUDS, POLL_INTERVAL_S, PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.processor_watch import ProcessorWatch, read_times
@@ -51,7 +52,6 @@ from actors.run_events.storage import ReportNotWritten
 from actors.shards.actor_log import describe_stage
 from actors.shards.head_start import HeadStart, MakeGroup
 from actors.shards.memory_fit import free_memory, stage_capacity
-from actors.shards.processors import shared_device
 from actors.shards.ray_group import RayShardGroup, ShardRoom
 from actors.shards.shared_tensors import SharedTensors
 from actors.shards.trace_files import TraceFiles

@@ -17,10 +17,18 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol, cast
 
-from actors.accounting.messages import AccountingMessage
+from actors.club.admission_driver import AdmissionDriver, keep_out_removed
+from actors.club.agreed_changes import AgreedChanges
+from actors.club.decision_archive import DecisionArchive
 from actors.faults.inject import FaultHook, FaultVictim, injector_for
+from actors.inference.accounting.messages import AccountingMessage
+from actors.inference.accounts_driver import AccountsDriver
+from actors.inference.published_version import PublishedVersion
+from actors.inference.serving.messages import ServingMessage
+from actors.inference.serving_driver import ServingDriver, ServingParts
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import MeshStatus, RunPhase
 from actors.keeping.keeper import person_of
@@ -34,28 +42,20 @@ from actors.messaging.peer_links import MeshTransport, PeerLinks
 from actors.messaging.receiver import Destinations, Receiver
 from actors.messaging.send_queues import send_limits
 from actors.messaging.tensor_admission import TensorAdmission
-from actors.participant.accounts_driver import AccountsDriver
-from actors.participant.admission_driver import AdmissionDriver, keep_out_removed
-from actors.participant.agreed_changes import AgreedChanges
 from actors.participant.checkpoints import RunCheckpoints
-from actors.participant.decision_archive import DecisionArchive
 from actors.participant.decision_history import DecisionHistory
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
 from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.node_keeping import NodeKeeping
-from actors.participant.published_version import PublishedVersion
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
 from actors.participant.sealed_store import SealedStore
-from actors.participant.serving_driver import ServingDriver, ServingParts
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
 from actors.participant.storage.stable_storage import StableStorage
 from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
 from actors.run_events.storage import VoteCopied
-from actors.serving.config import PublishedCheckpoint
-from actors.serving.messages import ServingMessage
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
 from actors.steps.consensus.change_order import ChangeOrder

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
 
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.stored_proofs import (
@@ -22,7 +23,6 @@ from actors.participant.stored_proofs import (
 )
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, TrusteesAwaited
-from actors.serving.config import PublishedCheckpoint
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core import effects, events

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 import numpy.typing as npt
 
-from actors.serving.config import PublishedCheckpoint
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.shards.operations import Answer, Operation
 from actors.steps.core.shard_jobs import Job, NotFinite
 from checkpoint.format.slices import TensorSlice

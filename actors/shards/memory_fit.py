@@ -8,10 +8,10 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from actors.interface.serving_setup import max_context
+from actors.inference.serving.cache_room import MAX_PARKED_STATES
+from actors.inference.serving.messages import MAX_VERSIONS
+from actors.inference.serving_setup import max_context
 from actors.interface.spec import ParticipantSections, ParticipantSpec, step_setup
-from actors.serving.cache_room import MAX_PARKED_STATES
-from actors.serving.messages import MAX_VERSIONS
 from actors.steps.core.setup import StepSections
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT, schedule_of
 from actors.steps.state_transfer.provider import kept_averages

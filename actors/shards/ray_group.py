@@ -20,9 +20,9 @@ import ray
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from actors.interface.errors import reason
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.spec import NAMESPACE, ParticipantSpec
-from actors.serving.config import PublishedCheckpoint
 from actors.shards.direct_channel import ChannelClosedError, DirectChannel
 from actors.shards.forking import shard_runtime_env
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError

@@ -20,10 +20,11 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import ray
 
-from actors.interface.serving_setup import kept_channels
+from actors.inference.processors import SPINS, serving_threads
+from actors.inference.serving.draft_models import draft_source, has_room
+from actors.inference.serving_setup import kept_channels
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.keeping.driver_folder import register_driver_folders
-from actors.serving.config import PublishedCheckpoint
-from actors.serving.draft_models import draft_source, has_room
 from actors.shards import direct_channel
 from actors.shards.actor_log import describe_rank, describe_stage, keep_logging
 from actors.shards.blocked_signals import unblock_signals
@@ -32,7 +33,6 @@ from actors.shards.group import BuiltStage, JobResult, ShardTimes
 from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import free_memory, most_in_flight, participant_memory
 from actors.shards.priority import lower_priority
-from actors.shards.processors import SPINS, serving_threads
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from actors.interface.counted_tokens import TRIMMING_LEVEL, StepSamples, trimmed
 from actors.interface.errors import innermost_cause, reason
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import SteerableOpener, TokenSource
 from actors.run_events.base import RunEvent
@@ -24,7 +25,6 @@ from actors.run_events.participant import (
     SlowerThanPlanned,
 )
 from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
-from actors.serving.config import PublishedCheckpoint
 from actors.shards.group import BuiltStage, GeneratingGroup, ShardGroup, ShardLostError
 from actors.shards.operations import Operation, Outcome, SnapshotFailed, StateWritten
 from actors.shards.profiler import StepProfiler

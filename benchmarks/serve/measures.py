@@ -20,8 +20,8 @@ import psutil
 import torch
 import transformers
 
-from actors.serving.draft_models import AUTO
-from actors.serving.requests import Request
+from actors.inference.serving.draft_models import AUTO
+from actors.inference.serving.requests import Request
 from benchmarks.serve.llama_cpp import PROGRAM, llama_server, read_s, write_gguf
 from benchmarks.serve.paced_drafts import PacedStages, Recorded
 from benchmarks.serve.peer import (
@@ -46,10 +46,10 @@ from sharding.engine.device_choice import prepare_device
 from sharding.generation.batch import SamplingRule
 from sharding.generation.drafting import load_draft_model
 from sharding.generation.products import Product
-from sharding.generation.token_choice import choose_tokens
 from sharding.local_config import LocalConfig
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
+from sharding.sampling.token_choice import choose_tokens
 
 T = TypeVar("T")
 TOKENS = 48

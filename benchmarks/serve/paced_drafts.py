@@ -11,11 +11,11 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from actors.serving import events as serving
-from actors.serving.config import ServeConfig
-from actors.serving.context import ServingSetup
-from actors.serving.protocol import ServingProtocol
-from actors.serving.requests import Request
+from actors.inference.serving import events as serving
+from actors.inference.serving.context import ServingSetup
+from actors.inference.serving.protocol import ServingProtocol
+from actors.inference.serving.requests import Request
+from actors.interface.serve_config import ServeConfig
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.core import effects, events
 from actors.transport.wire.levels import NEWEST_LEVEL

@@ -296,7 +296,7 @@ NAMES |= {
     "actors.steps.member.glitches.LONGEST_SUSPENSION": "actors.steps.core.fault_record.LONGEST_SUSPENSION",
 }
 RETIRED = {
-    "actors.accounting.messages": "VocabularyPart",
+    "actors.inference.accounting.messages": "VocabularyPart",
     "actors.steps.consensus.transfer_messages": "RosterPage RosterRequest",
     "actors.steps.state_transfer.messages": "WeightsChunk WeightsChunkRequest",
 }

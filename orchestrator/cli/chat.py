@@ -12,7 +12,7 @@ from typing import Any
 
 from rich.console import Console
 
-from actors.serving.requests import RefusedError
+from actors.inference.serving.requests import RefusedError
 from orchestrator.artifacts.export.text_stream import text_pieces, without_control_codes
 from orchestrator.cli.chat_input import questions
 from orchestrator.cli.sampling_flags import given_sampling

@@ -12,7 +12,7 @@ from typing import Any
 
 from rich.console import Console
 
-from actors.serving.requests import Finish, RefusedError, ServedModel
+from actors.inference.serving.requests import Finish, RefusedError, ServedModel
 from orchestrator.artifacts.export.text_stream import without_control_codes
 from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.config.run_config import ConfigError

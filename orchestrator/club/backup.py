@@ -25,10 +25,10 @@ from typing import Any, BinaryIO
 import psutil
 import yaml
 
+from actors.club.courier import INCOMING
+from actors.club.decision_archive import PENDING, RECORDS
 from actors.interface.spec import STATES
-from actors.keeping.courier import INCOMING
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE
-from actors.participant.decision_archive import PENDING, RECORDS
 from actors.participant.storage.state_dir import CORRECTIONS, HEARD, KEPT, NOTICE, joined_folders, state_folder
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.bundles import TEXTS

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from pathlib import Path
 
+from actors.club.agreed_file import note_requested
 from actors.limits.config import LimitsConfig
-from actors.participant.storage.agreed_file import note_requested
 from actors.participant.storage.state_dir import NOTICE, mail_folder
 from actors.transport.security.identity import Identity
 from checkpoint.admissions import stored_applicants

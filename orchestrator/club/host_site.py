@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from actors.club.decision_archive import publish
 from actors.membership.state.statements import revocation
 from actors.messaging.gossip_driver import save_revocations
-from actors.participant.decision_archive import publish
 from actors.steps.core.steering_rules import CLUB_LEVEL
 from actors.transport.connections.address import join_address
 from checkpoint.storage.store import Store

@@ -8,7 +8,7 @@ from dataclasses import fields
 
 from rich.console import Console
 
-from actors.serving.config import SHARED_SERVE_SETTINGS, ServeConfig
+from actors.interface.serve_config import SHARED_SERVE_SETTINGS, ServeConfig
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.host_record import FILE, Training
 from orchestrator.club.folder.stored_state import approve_last_hosted, standing_of

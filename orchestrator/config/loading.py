@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from actors.serving.config import SHARED_SERVE_SETTINGS
+from actors.interface.serve_config import SHARED_SERVE_SETTINGS
 from orchestrator.config.adapter import replaced_by_adapter, with_adapter
 from orchestrator.config.checks import check
 from orchestrator.config.default_codec import with_default_codec

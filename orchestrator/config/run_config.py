@@ -8,11 +8,11 @@ from typing import Annotated, Any, cast
 from annotated_types import Interval, Unit
 
 from actors.interface.config import MeshConfig
+from actors.interface.serve_config import ServeConfig
 from actors.interface.shard_needs import ACCELERATOR, ShardNeeds
 from actors.interface.site import Site, awaited_founders
 from actors.interface.spec import first_steering
 from actors.limits.config import LimitsConfig
-from actors.serving.config import ServeConfig
 from actors.steps.core.setup import ConsensusConfig, TrainConfig
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig

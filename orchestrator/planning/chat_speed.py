@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
+from actors.inference.serving.draft_models import DraftModel, known_draft_model
+from actors.inference.serving.drafts import LEAST_GAIN, MODEL_ACCEPTANCE, Acceptance
 from actors.interface.spec import ParticipantSections
-from actors.serving.draft_models import DraftModel, known_draft_model
-from actors.serving.drafts import LEAST_GAIN, MODEL_ACCEPTANCE, Acceptance
 from actors.shards.memory_fit import member_memory
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import HANDLING_S, RunLayout

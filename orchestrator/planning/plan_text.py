@@ -10,7 +10,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from actors.serving.drafts import MODEL_ACCEPTANCE
+from actors.inference.serving.drafts import MODEL_ACCEPTANCE
 from actors.steps.core.shard_jobs import JobKind
 from orchestrator.planning.chat_speed import Drafts, planned_drafts
 from orchestrator.planning.closed_run import differing_settings

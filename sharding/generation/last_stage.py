@@ -21,8 +21,8 @@ from sharding.codecs.shared_memory import on_device
 from sharding.generation.batch import NO_MATCH, NO_TOKEN, Array, Batch, BatchResult, Computed, NewSequence
 from sharding.generation.grammars import Constraint, Grammars, grammar_tokenizer
 from sharding.generation.layers import CachedLayers, Span
-from sharding.generation.scores import SCORED_ROWS, read_score, score_table
-from sharding.generation.token_choice import chosen_on_device, penalize
+from sharding.sampling.scores import SCORED_ROWS, read_score, score_table
+from sharding.sampling.token_choice import chosen_on_device, penalize
 
 log = logging.getLogger("tessera.generation")
 

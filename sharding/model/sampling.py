@@ -1,4 +1,4 @@
-"""How a model in this process chooses its tokens. `sharding.generation.token_choice` does that, as for a served one.
+"""How a model in this process chooses its tokens. `sharding.sampling.token_choice` does that, as for a served one.
 
 Legend: V vocabulary.
 """

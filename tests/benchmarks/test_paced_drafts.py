@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.serving.requests import Request
+from actors.inference.serving.requests import Request
 from benchmarks.serve.paced_drafts import PacedStages, Recorded
 from sharding.generation.drafting import load_draft_model
 from sharding.local_config import LocalConfig

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from actors.interface.serving_setup import kept_channels
-from actors.serving.events import Requested
+from actors.inference.serving.events import Requested
+from actors.inference.serving_setup import kept_channels
 from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
 from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.engine.engine import EngineSpec, StageEngine
@@ -11,7 +11,7 @@ from sharding.generation.copies import CommitCopies
 from sharding.generation.engine import ServingEngine
 from sharding.local_config import LocalConfig
 from sharding.sections import Sections
-from tests.actors.serving.world import Stream
+from tests.actors.inference.serving.world import Stream
 
 BATCH_S = 0.01
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.participant.storage.agreed_file import Agreed, note_requested
+from actors.club.agreed_file import Agreed, note_requested
 from actors.steps.consensus.change_order import ChangeOrder
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.storage.store import Store

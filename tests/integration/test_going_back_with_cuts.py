@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.participant.storage.agreed_file import requested_commits
+from actors.club.agreed_file import requested_commits
 from tests.integration.switching.story import SLOW, Strike
 from tests.integration.test_steering_with_cuts import (
     FOR_GOOD_S,

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.participant.decision_archive import TURN_S
+from actors.club.decision_archive import TURN_S
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.artifacts.verification import proven_run
 from orchestrator.artifacts.verification.contributions import contributions

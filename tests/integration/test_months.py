@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from actors.accounting.tallies import OwnTallies
+from actors.interface.tallies import OwnTallies
 from actors.steps.core import effects
 from actors.steps.durability.messages import CheckpointAnnounced
 from benchmarks import months

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from actors.serving.config import ServeConfig
-from actors.serving.requests import Reason, Request
+from actors.inference.serving.requests import Reason, Request
+from actors.interface.serve_config import ServeConfig
 from actors.steps.core import effects
 from checkpoint.config import CheckpointConfig
 from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec

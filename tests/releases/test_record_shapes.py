@@ -13,10 +13,10 @@ import types
 import typing
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass
 
-from actors.accounting.key_list import KeyList
-from actors.accounting.tallies import Tally
+from actors.inference.accounting.key_list import KeyList
+from actors.inference.serving.grants import Grant
+from actors.interface.tallies import Tally
 from actors.participant.storage.acceptor_file import StoredRoster
-from actors.serving.grants import Grant
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.details import Details
 from actors.steps.schema.digest import digest

@@ -18,7 +18,7 @@ FORBIDDEN = {
     # The generator that is handed in is typed `random.Random`; see the last test for the module's own functions.
     "actors.membership": {"torch", "time", *NETWORK},
     "actors.steps": {"torch", "time", "random", *NETWORK},
-    "actors.serving": {"torch", "time", "random", *NETWORK},
+    "actors.inference.serving": {"torch", "time", "random", *NETWORK},
     "actors.transport": {"ray", "torch"},
     "orchestrator.data": {"ray", "torch"},
 }

@@ -21,9 +21,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
 from actors.limits.upload_meter import UploadMeter
-from actors.serving.config import PublishedCheckpoint
 from actors.shards.storage.live_tensors import LiveTensors
 from actors.shards.storage.rank_exchange import open_exchange
 from actors.shards.storage.shared_reads import SharedReads

@@ -12,8 +12,8 @@ from functools import cached_property, lru_cache
 
 from pydantic import TypeAdapter
 
+from actors.interface.serve_config import PublishedCheckpoint, ServeConfig
 from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, view_prefix
-from actors.serving.config import PublishedCheckpoint, ServeConfig
 from actors.steps.consensus.decision import NO_ROSTER, Decision, NamedManifest
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
-from actors.serving.config import SHARED_SERVE_SETTINGS
+from actors.interface.serve_config import SHARED_SERVE_SETTINGS
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.artifacts.verification.proven_run import ProvenRun
 from orchestrator.config.loading import MEASURED_SETTINGS

@@ -14,7 +14,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from actors.accounting.tallies import Row, Tally, TallyBook, Witness
+from actors.interface.tallies import Row, Tally, TallyBook, Witness
 from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import is_signed

@@ -9,9 +9,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from actors.participant.decision_archive import pages_of, publish
+from actors.club.decision_archive import pages_of, publish
+from actors.interface.serve_config import ServeConfig
 from actors.participant.storage.state_dir import KEPT, NOTICE, joined_folders
-from actors.serving.config import ServeConfig
 from checkpoint.format.errors import CheckpointError
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store

@@ -7,7 +7,7 @@ import math
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
-from actors.participant.decision_archive import pages_of
+from actors.club.decision_archive import pages_of
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.format.errors import DamagedError, NoCheckpointError

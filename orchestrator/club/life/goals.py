@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from actors.serving.config import ServeConfig
+from actors.interface.serve_config import ServeConfig
 from actors.transport.wire.levels import NEWEST_LEVEL, speaks
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter

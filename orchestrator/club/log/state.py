@@ -9,7 +9,7 @@ from typing import Annotated
 from blake3 import blake3
 from pydantic import Field, TypeAdapter
 
-from actors.participant.storage.agreed_file import Agreed
+from actors.club.agreed_file import Agreed
 from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.keys import PublicKey
 from orchestrator.club.formats.labs import LabsPlan

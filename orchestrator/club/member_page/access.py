@@ -10,7 +10,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from actors.accounting.key_list import PREFIX
+from actors.inference.accounting.key_list import PREFIX
 from actors.transport.connections.address import is_loopback
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.environment.output.own_requests import is_own_request

@@ -25,8 +25,8 @@ from aiohttp import web
 from pydantic import BaseModel, ValidationError
 from rich.console import Console
 
+from actors.inference.serving.requests import Reason
 from actors.interface.status import MeshStatus
-from actors.serving.requests import Reason
 from actors.transport.connections.address import join_address
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder

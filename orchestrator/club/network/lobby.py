@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from actors.keeping.courier import MAIL, PostOffice, read_call
+from actors.club.courier import MAIL, PostOffice, read_call
 from actors.messaging.receiver import Receiver
 from actors.participant.storage.state_dir import CORRECTION, CORRECTIONS, HEARD, mail_folder, removed_machines
 from actors.transport.connections.listener_thread import ListenerThread

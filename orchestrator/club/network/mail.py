@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
-from actors.keeping.courier import PostOffice, visit
+from actors.club.courier import PostOffice, visit
 from actors.keeping.listing import place_of
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.wire.errors import WireError

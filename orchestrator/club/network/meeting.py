@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from actors.club.notice_answer import notice_answer
 from actors.messaging.receiver import Receiver
-from actors.participant.notice_answer import notice_answer
 from actors.transport.connections.listener_thread import ListenerThread
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.identity import Identity

@@ -17,7 +17,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from pydantic import TypeAdapter
 
-from actors.keeping.courier import Needs, Piece, PostOffice
+from actors.club.courier import Needs, Piece, PostOffice
 from actors.participant.storage.state_dir import mail_folder
 from actors.transport.security.identity import Identity, is_signed
 from actors.transport.tunnel.held_mail import MAX_LETTER_BYTES

@@ -15,7 +15,7 @@ from functools import cached_property, partial
 
 from rich.console import Console
 
-from actors.serving.grants import LARGEST_SHARE
+from actors.inference.serving.grants import LARGEST_SHARE
 from actors.transport.security.credentials import RunCrypto
 from checkpoint.admissions import spans_of, stored_applicants
 from checkpoint.catalog import catalog

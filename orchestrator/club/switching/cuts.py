@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from actors.club.decision_archive import PENDING, publish
 from actors.interface.spec import STATES
 from actors.membership.view import Member
-from actors.participant.decision_archive import PENDING, publish
 from actors.participant.storage.state_dir import KEPT
 from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.format.manifest import Manifest

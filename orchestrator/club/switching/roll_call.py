@@ -15,7 +15,7 @@ from pathlib import Path
 
 from pydantic import ConfigDict, TypeAdapter
 
-from actors.participant.roll_answer import PRESENT, roll_answer
+from actors.club.roll_answer import PRESENT, roll_answer
 from actors.transport.security.identity import is_signed
 from actors.transport.wire.errors import WireError
 from checkpoint.storage.atomic_file import atomic_write

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
-from actors.participant.storage.agreed_file import requested_commits
+from actors.club.agreed_file import requested_commits
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.names import CheckpointId

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import combinations
 
-from actors.interface.serving_setup import kept_channels, with_codec
+from actors.inference.serving_setup import kept_channels, with_codec
 from actors.interface.spec import ParticipantSections
 from actors.membership.view import Member
 from actors.transport.security.identity import Owner

@@ -11,7 +11,7 @@ from typing import Any
 
 from rich.console import Console
 
-from actors.serving.config import PublishedCheckpoint
+from actors.interface.serve_config import PublishedCheckpoint
 from checkpoint.format.manifest import Manifest
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store

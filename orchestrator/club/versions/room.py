@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from pathlib import Path
 
+from actors.interface.serve_config import PublishedCheckpoint, ServeConfig
 from actors.participant.storage.state_dir import KEPT
-from actors.serving.config import PublishedCheckpoint, ServeConfig
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.names import CheckpointId

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from actors.interface.serving_setup import with_codec
+from actors.inference.serving_setup import with_codec
+from actors.interface.serve_config import MAX_OTHERS
 from actors.membership.view import Member
-from actors.serving.config import MAX_OTHERS
 from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.admissions import spans_of
 from checkpoint.catalog import next_timeline

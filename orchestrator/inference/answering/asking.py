@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from actors.serving.requests import ServedModel
+from actors.inference.serving.requests import ServedModel
 from orchestrator.config.run_config import ConfigError
 from orchestrator.inference.answering.participant_calls import fetch_vocabulary
 from orchestrator.inference.gateway.vocabulary import Vocabulary

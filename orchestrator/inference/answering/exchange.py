@@ -8,9 +8,9 @@ import threading
 from pathlib import Path
 from typing import Any
 
-from actors.accounting.accounts import AccountsNews
-from actors.accounting.key_list import KeyList
-from actors.accounting.tallies import Tally, TallyBook
+from actors.inference.accounting.accounts import AccountsNews
+from actors.inference.accounting.key_list import KeyList
+from actors.interface.tallies import Tally, TallyBook
 from actors.transport.security.identity import Owner
 from orchestrator.inference.answering.participant_calls import ANSWER_S, Actors, answer_of
 from orchestrator.inference.answering.run_keys import signed_keys

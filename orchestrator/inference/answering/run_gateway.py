@@ -14,11 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from actors.inference.serving.draft_models import draft_source
+from actors.inference.serving.requests import Reason, RefusedError, ServedModel
+from actors.interface.serve_config import AUTO, NO_API
 from actors.interface.spec import ParticipantSections
 from actors.participant.storage.state_dir import owner_folder_at
-from actors.serving.config import AUTO, NO_API
-from actors.serving.draft_models import draft_source
-from actors.serving.requests import Reason, RefusedError, ServedModel
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, split_optional_port
 from actors.transport.security.identity import Owner
 from actors.transport.wire.errors import IdentityError

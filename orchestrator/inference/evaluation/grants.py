@@ -10,8 +10,8 @@ from pathlib import Path
 
 from rich.console import Console
 
-from actors.serving.grants import LARGEST_SHARE, MAX_GRANT, Grant
-from actors.serving.requests import MAX_ACCOUNT
+from actors.inference.serving.grants import LARGEST_SHARE, MAX_GRANT, Grant
+from actors.inference.serving.requests import MAX_ACCOUNT
 from checkpoint.load import load_keys
 from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.atomic_file import atomic_write

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
-from actors.serving.requests import Reason, RefusedError, Request, ServedModel, Update
+from actors.inference.serving.requests import Reason, RefusedError, Request, ServedModel, Update
 from orchestrator.inference.gateway.answer_text import AnswerText
 from sharding.generation.batch import Score
 

@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from actors.serving.grants import Grant
-from actors.serving.requests import MAX_END_IDS, RefusedError, Request, ServedModel
+from actors.inference.serving.grants import Grant
+from actors.inference.serving.requests import MAX_END_IDS, RefusedError, Request, ServedModel
 from orchestrator.artifacts.export.places import REPORT
 from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.data.config import is_hub_name

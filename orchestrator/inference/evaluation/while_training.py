@@ -19,8 +19,16 @@ from pathlib import Path
 import yaml
 from pydantic import TypeAdapter
 
-from actors.serving.grants import Grant
-from actors.serving.requests import MAX_END_IDS, Reason, RefusedError, Request, ServedModel, ServingState, Update
+from actors.inference.serving.grants import Grant
+from actors.inference.serving.requests import (
+    MAX_END_IDS,
+    Reason,
+    RefusedError,
+    Request,
+    ServedModel,
+    ServingState,
+    Update,
+)
 from orchestrator.environment.output.evaluations import Figure
 from orchestrator.inference.evaluation.file_loss import FILE_WINDOW, FileLoss
 from orchestrator.inference.evaluation.subjects import MeshSubject

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, replace
 from typing import Any
 
-from actors.serving.requests import (
+from actors.inference.serving.requests import (
     MAX_END_IDS,
     Finish,
     Reason,

@@ -21,7 +21,7 @@ from pydantic import (
     model_validator,
 )
 
-from actors.serving.requests import MAX_ALTERNATIVES, MAX_BIASES, MAX_END_IDS
+from actors.inference.serving.requests import MAX_ALTERNATIVES, MAX_BIASES, MAX_END_IDS
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.foreign_fields import as_sent, translated
 from sharding.sampling_options import MAX_BIAS, SamplingOptions

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from actors.interface.serving_setup import has_base
+from actors.inference.serving.requests import Request
+from actors.inference.serving_setup import has_base
 from actors.interface.spec import ParticipantSections
-from actors.serving.requests import Request
 
 
 @dataclass(frozen=True)

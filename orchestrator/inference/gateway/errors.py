@@ -5,7 +5,7 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Any
 
-from actors.serving.requests import Reason, RefusedError
+from actors.inference.serving.requests import Reason, RefusedError
 
 _REASONS = {
     Reason.INVALID: (HTTPStatus.BAD_REQUEST, "invalid_value"),

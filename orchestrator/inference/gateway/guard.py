@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Protocol
 
-from actors.accounting.key_list import PREFIX
+from actors.inference.accounting.key_list import PREFIX
 from orchestrator.environment.output.own_account import is_own_transport
 from orchestrator.environment.output.own_requests import is_own_request
 from orchestrator.inference.gateway.errors import ApiError

@@ -15,9 +15,9 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from actors.accounting.key_list import MAX_KEYS, PREFIX
+from actors.inference.accounting.key_list import MAX_KEYS, PREFIX
+from actors.inference.serving.requests import MAX_ACCOUNT
 from actors.participant.storage.state_dir import state_folder
-from actors.serving.requests import MAX_ACCOUNT
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file

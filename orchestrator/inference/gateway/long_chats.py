@@ -5,7 +5,7 @@ from __future__ import annotations
 import bisect
 from collections.abc import Callable, Sequence
 
-from actors.serving.requests import Reason
+from actors.inference.serving.requests import Reason
 from orchestrator.inference.gateway.answers import CHAT_TOKENS
 from orchestrator.inference.gateway.bodies import ChatBody
 from orchestrator.inference.gateway.conversations import conversation_ids

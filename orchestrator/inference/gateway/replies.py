@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from actors.serving.requests import Request
+from actors.inference.serving.requests import Request
 from orchestrator.inference.gateway.answers import Piece
 from orchestrator.inference.gateway.bodies import Body, ChatBody
 from orchestrator.inference.gateway.errors import ApiError

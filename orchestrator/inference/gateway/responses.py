@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import Field
 
-from actors.serving.requests import Finish, Request
+from actors.inference.serving.requests import Finish, Request
 from orchestrator.inference.gateway.answers import Piece
 from orchestrator.inference.gateway.bodies import Body, ChatBody, can_be_offered
 from orchestrator.inference.gateway.errors import ApiError

@@ -9,7 +9,7 @@ from typing import Any
 
 from llguidance import LLMatcher
 
-from actors.serving.requests import MAX_GRAMMAR
+from actors.inference.serving.requests import MAX_GRAMMAR
 from orchestrator.inference.gateway.bodies import Body, ChatBody, Function
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.schema_size import written_size

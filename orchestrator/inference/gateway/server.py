@@ -14,7 +14,7 @@ from http import HTTPStatus
 
 from aiohttp import web
 
-from actors.serving.requests import Reason, RefusedError, ServedModel, ServingState
+from actors.inference.serving.requests import Reason, RefusedError, ServedModel, ServingState
 from orchestrator.inference.gateway.answers import Piece, pieces_of, requests_of
 from orchestrator.inference.gateway.bodies import Body, ChatBody, CompletionBody, read_body
 from orchestrator.inference.gateway.choices import Choice

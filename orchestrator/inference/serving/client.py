@@ -11,8 +11,8 @@ from typing import Any
 
 import msgpack
 
-from actors.participant.gateway_socket import MAX_MESSAGE, GatewayAccess, Word, unpacker
-from actors.serving.requests import Finish, Hop, Reason, RefusedError, Request, ServingState, Update
+from actors.inference.gateway_socket import MAX_MESSAGE, GatewayAccess, Word, unpacker
+from actors.inference.serving.requests import Finish, Hop, Reason, RefusedError, Request, ServingState, Update
 from actors.steps.consensus.timeline import step_of
 from sharding.generation.batch import Score
 
@@ -43,7 +43,7 @@ class EntryLostError(Exception):
 
 
 class EntryConnection:
-    """A connection to one participant; see `actors.participant.gateway_socket`.
+    """A connection to one participant; see `actors.inference.gateway_socket`.
 
     Args:
         access: of the participant.

@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from actors.interface.serving_setup import with_codec
+from actors.inference.serving_setup import with_codec
 from checkpoint.format.errors import IncompatibleError
 from orchestrator.artifacts.export.base_model import base_name, locate_base
 from orchestrator.artifacts.export.places import Found, find_checkpoint

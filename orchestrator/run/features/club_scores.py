@@ -9,8 +9,8 @@ from pathlib import Path
 from blake3 import blake3
 from pydantic import TypeAdapter
 
-from actors.participant.storage.agreed_file import Agreed
-from actors.serving.grants import LARGEST_SHARE, Grant
+from actors.club.agreed_file import Agreed
+from actors.inference.serving.grants import LARGEST_SHARE, Grant
 from actors.transport.security.identity import Identity
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import RunConfig

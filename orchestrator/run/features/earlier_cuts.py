@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from actors.participant.decision_archive import pages_of
+from actors.club.decision_archive import pages_of
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns

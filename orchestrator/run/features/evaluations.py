@@ -20,11 +20,11 @@ from typing import IO
 
 from pydantic import TypeAdapter
 
-from actors.interface.serving_setup import score_rules
+from actors.inference.serving.grants import ScoreRules
+from actors.inference.serving_setup import score_rules
 from actors.interface.spec import ParticipantSections
 from actors.interface.status import MeshStatus, RunPhase
 from actors.run_events.base import RunEvent
-from actors.serving.grants import ScoreRules
 from checkpoint.sealing.keys import PrivateKey
 from orchestrator.artifacts.trustee.key_folder import played_keys
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -11,8 +11,8 @@ from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
-from actors.accounting.tallies import Tally, TallyBook
-from actors.participant.decision_archive import RECORDS, Page, pages_of
+from actors.club.decision_archive import RECORDS, Page, pages_of
+from actors.interface.tallies import Tally, TallyBook
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import UNREADABLE
 from checkpoint.format.errors import StoreError

@@ -15,9 +15,9 @@ from pathlib import Path
 from rich.console import Console
 from rich.markup import escape
 
-from actors.accounting.tallies import Tally
 from actors.interface.report_sink import ReportSink
 from actors.interface.status import Event
+from actors.interface.tallies import Tally
 from actors.participant.storage.stable_storage import has_begun
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.proof import ProvenDecision

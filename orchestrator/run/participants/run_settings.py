@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from actors.serving.config import SHARED_SERVE_SETTINGS
+from actors.interface.serve_config import SHARED_SERVE_SETTINGS
 from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NAMED_SOURCES, NO_CORPUS, STANDARD_LIBRARY, TEMPLATE_ENDINGS, is_hub_name

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
-from actors.accounting.tallies import Row, Tally, TallyBook, Witness
+from actors.interface.tallies import Row, Tally, TallyBook, Witness
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError, fingerprint
 

@@ -8,7 +8,7 @@ from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler
 
-from actors.accounting.key_list import PREFIX
+from actors.inference.accounting.key_list import PREFIX
 from orchestrator.environment.output.own_account import is_own_account
 from orchestrator.environment.output.own_requests import is_own_request
 

@@ -13,8 +13,8 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.interface.seal_terms import seal_terms
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
-from actors.serving.config import PublishedCheckpoint
 from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTimes
 from actors.shards.operations import WRITES, Answer, Operation
 from actors.shards.recompute import cost_of

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.participant.storage.agreed_file import Agreed
+from actors.club.agreed_file import Agreed
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.log.changes import AllowScores, SetSettings
 from orchestrator.club.log.rules import NotReadyError, fold

@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
+from actors.interface.serve_config import ServeConfig
 from actors.keeping.listing import HANDED_OVER, LEAVING
-from actors.serving.config import ServeConfig
 from actors.transport.security.identity import Identity
 from checkpoint.admissions import Applicant
 from checkpoint.format.holdings import Holding

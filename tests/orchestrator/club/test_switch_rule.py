@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.participant.roll_answer import MAX_WORD_BYTES, PRESENT, roll_answer
+from actors.club.roll_answer import MAX_WORD_BYTES, PRESENT, roll_answer
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.security.identity import Identity

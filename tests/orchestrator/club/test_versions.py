@@ -10,8 +10,8 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
+from actors.interface.serve_config import PublishedCheckpoint
 from actors.participant.storage.stable_storage import StableStorage
-from actors.serving.config import PublishedCheckpoint
 from checkpoint.format.manifest import Manifest
 from checkpoint.load import load_manifest
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns

@@ -9,15 +9,15 @@ import pytest
 import torch
 from transformers.generation import logits_process
 
-from actors.serving.requests import Reason, Request
+from actors.inference.serving.requests import Reason, Request
 from sharding.generation.batch import NOT_FINITE, Batch, NewSequence, SamplingRule
 from sharding.generation.drafting import Drafting
 from sharding.generation.products import Product
 from sharding.generation.row_codec import decode_rows, encode_rows
-from sharding.generation.token_choice import choose_tokens, chosen_together, penalize
 from sharding.generation.weights import Projection
 from sharding.local_config import LocalConfig
-from tests.actors.serving.engine_world import EngineWorld
+from sharding.sampling.token_choice import choose_tokens, chosen_together, penalize
+from tests.actors.inference.serving.engine_world import EngineWorld
 from tests.orchestrator.inference.gateway.support import marked_vocabulary
 from tests.sharding.generation.pipeline import answers, prompts_for, serving_engines
 from tests.sharding.generation.test_decoder import MODEL as SMALL

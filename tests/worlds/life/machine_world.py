@@ -8,10 +8,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
+from actors.club.notice_answer import notice_answer
+from actors.club.roll_answer import PRESENT
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import SteerableOpener, TokenSourceOpener
-from actors.participant.notice_answer import notice_answer
-from actors.participant.roll_answer import PRESENT
 from actors.run_events.checks import WorkDisputed
 from actors.run_events.leadership import DecisionRefused
 from actors.steps.consensus.timeline import timeline_of

@@ -8,8 +8,8 @@ import shutil
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from actors.serving.events import Answered, Requested
-from actors.serving.requests import Request
+from actors.inference.serving.events import Answered, Requested
+from actors.inference.serving.requests import Request
 from checkpoint.admissions import stored_applicants
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import CheckpointError

@@ -8,7 +8,7 @@ from contextlib import closing
 from typing import Any
 from unittest.mock import patch
 
-from actors.participant.decision_archive import publish
+from actors.club.decision_archive import publish
 from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.catalog import inspect
 from checkpoint.format.manifest import Manifest

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from actors.serving.events import Answered, Refused, Requested
-from actors.serving.requests import Request, Update
+from actors.inference.serving.events import Answered, Refused, Requested
+from actors.inference.serving.requests import Request, Update
 from orchestrator.telemetry.ledger.serving_file import RunIdentity, add_tallies
 from orchestrator.testing.runtime.home import Home
 from tests.worlds.runtime.club import ClubWorld

@@ -33,7 +33,7 @@ def _signed_by_the_present_host(text: str, charters: Sequence[Charter]) -> Notic
 Function = Callable[..., object]
 FAULTS: dict[str, tuple[str | tuple[object, Function], Function]] = {
     # A member that was away cannot fetch the decisions, or the changes of view, that it has missed.
-    "lost-decisions": ("actors.participant.decision_archive.DecisionArchive.decided", lambda *given: None),
+    "lost-decisions": ("actors.club.decision_archive.DecisionArchive.decided", lambda *given: None),
     "lost-views": ("actors.participant.sealed_store.post_views", lambda *given: None),
     # Checkpoints without a manifest are never deleted.
     "unfinished-checkpoints": ("actors.participant.checkpoints.remove_abandoned", lambda *given: []),

@@ -15,11 +15,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.accounting.tallies import OwnTallies
+from actors.inference.serving.requests import Ending, RouteEnded
 from actors.interface.status import Event
+from actors.interface.tallies import OwnTallies
 from actors.run_events.checks import WorkDisputed
 from actors.run_events.membership import InvitationRevoked
-from actors.serving.requests import Ending, RouteEnded
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Identity
 from orchestrator.artifacts.export.places import find_checkpoint

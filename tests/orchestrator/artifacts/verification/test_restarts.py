@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from actors.participant.decision_archive import PENDING, DecisionArchive, pages_of, publish, write_page
+from actors.club.decision_archive import PENDING, DecisionArchive, pages_of, publish, write_page
 from actors.participant.decision_history import DecisionHistory
 from actors.participant.stored_proofs import packed
 from actors.steps.consensus.decision import Decision
@@ -214,7 +214,7 @@ def test_decisions_that_the_disk_has_refused_are_written_with_the_next_one(host,
 
 def test_a_last_decision_that_the_disk_has_refused_is_published_once_there_is_room(host, tmp_path, monkeypatch):
     for name in ("RETRY_S", "TURN_S"):
-        monkeypatch.setattr(f"actors.participant.decision_archive.{name}", 0.01)
+        monkeypatch.setattr(f"actors.club.decision_archive.{name}", 0.01)
     folder, store = tmp_path / "ada", Store.open(str(tmp_path))
 
     async def published():

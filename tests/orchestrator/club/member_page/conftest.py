@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import pytest
 
+from actors.inference.serving.requests import Reason, RefusedError
 from actors.limits.allowance import LEAVE
-from actors.serving.requests import Reason, RefusedError
 from orchestrator.cli.main import main
 from orchestrator.club.member_page.jobs import Jobs
 from orchestrator.club.member_page.page import PORT_FILE, MemberPage

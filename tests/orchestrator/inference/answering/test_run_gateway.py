@@ -12,10 +12,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.accounting.accounts import Accounts
-from actors.accounting.key_list import KeyList
+from actors.inference.accounting.accounts import Accounts
+from actors.inference.accounting.key_list import KeyList
+from actors.inference.serving.requests import Ending, RouteEnded
 from actors.participant.storage.state_dir import owner_folder
-from actors.serving.requests import Ending, RouteEnded
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.config.loading import load

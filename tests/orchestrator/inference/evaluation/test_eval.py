@@ -14,8 +14,8 @@ import transformers
 from lm_eval.tasks import TaskManager
 from rich.console import Console
 
-from actors.interface.serving_setup import score_rules
-from actors.serving.grants import ScoreRules
+from actors.inference.serving.grants import ScoreRules
+from actors.inference.serving_setup import score_rules
 from checkpoint.load import load_keys
 from orchestrator.artifacts.export import saved_model
 from orchestrator.artifacts.export.export import export_model
@@ -28,7 +28,7 @@ from orchestrator.inference.evaluation.command import evaluate
 from orchestrator.inference.evaluation.grants import read_grant
 from orchestrator.inference.evaluation.targets import served_target
 from orchestrator.inference.gateway.vocabulary import Vocabulary
-from tests.actors.serving.engine_world import EngineWorld
+from tests.actors.inference.serving.engine_world import EngineWorld
 from tests.orchestrator.inference.gateway.support import serving
 from tests.releases.conftest import only
 from tests.releases.conftest import release as release

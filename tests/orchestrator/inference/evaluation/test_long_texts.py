@@ -10,9 +10,9 @@ import pytest
 import torch
 import transformers
 
-from actors.interface.serving_setup import serving_setup
-from actors.serving.request_check import check_request
-from actors.serving.requests import RefusedError, Request
+from actors.inference.serving.request_check import check_request
+from actors.inference.serving.requests import RefusedError, Request
+from actors.inference.serving_setup import serving_setup
 from benchmarks.families import plain
 from benchmarks.families.tiny_models import tiny_config
 from orchestrator.artifacts.export import generation

@@ -7,8 +7,8 @@ import math
 
 import pytest
 
-from actors.serving.grants import Grant
-from actors.serving.requests import Finish, Reason, RefusedError, ServingState, Update
+from actors.inference.serving.grants import Grant
+from actors.inference.serving.requests import Finish, Reason, RefusedError, ServingState, Update
 from orchestrator.artifacts.trustee.key_folder import played_key
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import openai
 import tokenizers
 
-from actors.serving.requests import Finish, Hop, RefusedError, Request, ServingState, Update
+from actors.inference.serving.requests import Finish, Hop, RefusedError, Request, ServingState, Update
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer
 from orchestrator.inference.answering.run_keys import OwnKeys

@@ -11,7 +11,7 @@ from http.client import HTTPConnection
 import openai
 import pytest
 
-from actors.serving.requests import Reason, RefusedError
+from actors.inference.serving.requests import Reason, RefusedError
 from orchestrator.inference.gateway import server
 from tests.orchestrator.inference.gateway.support import CONTEXT, ROUTE, serving, until
 

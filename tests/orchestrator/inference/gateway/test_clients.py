@@ -17,7 +17,7 @@ import torch
 from langchain_core.exceptions import ContextOverflowError
 from langchain_openai import ChatOpenAI, OpenAI
 
-from actors.serving.grants import ScoreRules
+from actors.inference.serving.grants import ScoreRules
 from orchestrator.artifacts.export.generation import TextModel
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.sampling_flags import given_sampling
@@ -27,7 +27,7 @@ from sharding.generation.grammars import Constraint, grammar_tokenizer
 from sharding.model.sampling import Sampling
 from sharding.model.stage import build_stage
 from sharding.plan.partition import whole_stage
-from tests.actors.serving.engine_world import EngineWorld
+from tests.actors.inference.serving.engine_world import EngineWorld
 from tests.orchestrator.inference.gateway.support import CONTEXT, TEMPLATE, Stages, marked_vocabulary, serving
 from tests.sharding.generation.pipeline import serving_engines
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import openai
 import pytest
 
-from actors.serving.requests import Finish, Update
+from actors.inference.serving.requests import Finish, Update
 from orchestrator.inference.gateway.answers import pieces_of, requests_of
 from orchestrator.inference.gateway.bodies import ChatBody, CompletionBody, read_body
 from orchestrator.inference.gateway.errors import ApiError

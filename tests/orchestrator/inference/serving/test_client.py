@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors.participant.gateway_socket import GatewaySocket
-from actors.serving.events import Answered, Refused
-from actors.serving.requests import Finish, Hop, Reason, RefusedError, Request, Update
+from actors.inference.gateway_socket import GatewaySocket
+from actors.inference.serving.events import Answered, Refused
+from actors.inference.serving.requests import Finish, Hop, Reason, RefusedError, Request, Update
 from orchestrator.inference.serving.client import MeshModel
 
 REQUEST = Request((1, 2), 3, (9,), 0.5, 0.9, 4, 2**63 - 1, "ann")

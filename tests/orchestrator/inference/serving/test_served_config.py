@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.interface.serving_setup import kept_channels, max_context
+from actors.inference.serving_setup import kept_channels, max_context
 from actors.shards.memory_fit import participant_memory
 from actors.shards.storage.part_saver import load_checkpoint
 from orchestrator.artifacts.export.generation import load_model

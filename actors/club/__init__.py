@@ -1,0 +1,1 @@
+"""What only a participant of a club or a lab does. `participant_hooks.py` connects it to the core."""

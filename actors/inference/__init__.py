@@ -1,0 +1,1 @@
+"""Answers requests through the stages of a run."""

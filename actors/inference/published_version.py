@@ -1,0 +1,73 @@
+"""Keeps the weights of `serve.published`, or of one of `serve.versions`, in the shards, so that they can answer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+from actors.interface.serve_config import PublishedCheckpoint
+from actors.interface.spec import ParticipantSpec
+from actors.participant.sealed_store import SealedStore
+from actors.run_events.base import RunEvent
+from actors.run_events.checkpoints import PublishedNotLoaded
+from actors.shards.supervisor import ShardSupervisor
+from actors.steps.core.step_state import StepContext
+
+RETRY_S = 60.0
+
+
+@dataclass(eq=False, repr=False)
+class PublishedVersion:
+    """Loads the checkpoint into each new group of shards. A failure keeps answers from coming, but never a step."""
+
+    spec: ParticipantSpec
+    checkpoint: PublishedCheckpoint
+    sealed: SealedStore
+    shards: ShardSupervisor
+    spawn: Callable[[Coroutine[Any, Any, None]], None]
+    report: Callable[[RunEvent], None]
+    changed: Callable[[], None]
+    """Called when the weights have arrived."""
+    is_loaded: bool = False
+    _attempt: object = None
+    """A token that stands for the load into the present shards. None while they cannot take one."""
+
+    @property
+    def version(self) -> int:
+        """The number by which the serving protocol knows these weights."""
+        return self.checkpoint.version
+
+    def follow(self, context: StepContext) -> None:
+        """Begin or give up a load. Call it after each event of the step protocol."""
+        if not context.held.built:
+            self._attempt = None
+            self.is_loaded = False
+        elif self._attempt is None and context.view.member(context.me.peer_id) is not None:
+            self._attempt = object()
+            self.spawn(self._load(self._attempt))
+
+    async def _load(self, attempt: object) -> None:
+        def is_awaited() -> bool:
+            return attempt is self._attempt
+
+        said = ""
+        while is_awaited():
+            try:
+                keys = await self.sealed.published_keys(self.checkpoint, is_awaited)
+                if keys is None or not is_awaited():
+                    continue
+                problem = await self.shards.load_published(self.version, self.checkpoint, keys)
+            except ValueError as error:  # the store's errors are among these
+                problem = str(error)
+            if not is_awaited():
+                return
+            if not problem:
+                self.is_loaded = True
+                self.changed()
+                return
+            if problem != said:
+                self.report(PublishedNotLoaded(self.spec.name, self.checkpoint.id.commit, problem.rstrip(".")))
+            said = problem
+            await asyncio.sleep(RETRY_S)

@@ -1,0 +1,204 @@
+"""Drives the serving protocol of one participant in real time, beside its step protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+from actors.inference.published_version import PublishedVersion
+from actors.inference.serving import events as serving
+from actors.inference.serving.protocol import ServingProtocol
+from actors.inference.serving.requests import RouteEnded
+from actors.inference.serving_setup import serving_setup
+from actors.inference.spent_scores import StoredSpentScores
+from actors.interface.clock import Clock
+from actors.interface.spec import ParticipantSpec
+from actors.messaging.peer_links import MeshTransport, PeerLinks
+from actors.participant.event_log import EventLog
+from actors.shards.supervisor import ShardSupervisor
+from actors.steps.consensus.timeline import step_id
+from actors.steps.core import effects, events
+from actors.steps.core.step_state import StepContext
+from sharding.generation.batch import Computed
+
+LINKS_READ_S = 1.0
+"""Round trips are read from the links at most this often."""
+UNMEASURED_S = 0.1
+"""The time that stands for the round trip of a link that has not formed yet."""
+
+Receive = Callable[[serving.Reply], None]
+
+
+@dataclass(frozen=True)
+class ServingParts:
+    """What carries out its effects."""
+
+    transport: MeshTransport
+    peers: PeerLinks
+    shards: ShardSupervisor
+    log: EventLog
+    count: Callable[[RouteEnded], None]
+    """Records this participant's work on a finished route, for usage accounting."""
+    tokenizer: Callable[[], bytes] = bytes
+    """See `ServingContext`."""
+
+
+class ServingDriver:
+    """Feeds events to the serving protocol in real time, and gives its replies to the gateways that wait for them.
+
+    `ParticipantRuntime` makes one if the run answers requests. It passes on messages, runs `keep_time` as a task, and
+    calls `follow` whenever the step protocol's event queue is empty, so that serving knows the shards' weights. The
+    gateway's socket calls `ask` and `cancel`. `receive` may be called before `ask` returns, and is dropped after its
+    last reply.
+
+    Everything runs in one event loop, and the protocol is never re-entered. If it or an effect raises, `broken` is told
+    and the error is raised again.
+
+    Args:
+        spec: the participant's name, stage and settings.
+        parts: what carries out the effects.
+        clock: gives the time of each event.
+        broken: called with the event and the error if handling an event fails.
+        device: see `ServingProtocol`.
+    """
+
+    def __init__(
+        self,
+        spec: ParticipantSpec,
+        parts: ServingParts,
+        clock: Clock,
+        broken: Callable[[object, Exception], None],
+        device: str = "",
+    ) -> None:
+        self._parts = parts
+        self._clock = clock
+        self._on_broken = broken
+        first_number = round(clock.wall() * 1e6)
+        self.protocol = ServingProtocol(
+            serving_setup(spec), parts.transport.peer_id, self._round_trip, first_number, device
+        )
+        self.protocol.context.tokenizer = parts.tokenizer
+        club = Path(spec.folder).parent if spec.mesh.hosted and spec.folder else None
+        self.protocol.context.spent = StoredSpentScores(club, spec.checkpoint.first_timeline)
+        self._events: deque[serving.Event] = deque()
+        self._busy = False
+        self._keys = count(1)
+        self._receivers: dict[int, Receive] = {}
+        self._round_trips: dict[str, float] = {}
+        self._links_read_at = -math.inf
+
+    def _round_trip(self, peer: str) -> float:
+        now = self._clock.monotonic()
+        transport = self._parts.transport
+        if now - self._links_read_at > LINKS_READ_S:
+            measured = {link.peer_id: link.rtt_s for link in transport.links() if link.rtt_s is not None}
+            self._round_trips = {**measured, transport.peer_id: 0.0}
+            self._links_read_at = now
+        return self._round_trips.get(peer, UNMEASURED_S)
+
+    # Gateways
+
+    def ask(self, event_of: Callable[[int], serving.Requested | serving.StateRequested], receive: Receive) -> int:
+        """Give the protocol a gateway's event, made with a new key; return the key. `receive` gets the replies."""
+        key = next(self._keys)
+        self._receivers[key] = receive
+        self.handle(event_of(key))
+        return key
+
+    def cancel(self, key: int) -> None:
+        """Nobody waits for these replies any more."""
+        if self._receivers.pop(key, None) is not None:
+            self.handle(serving.Cancelled(key))
+
+    # Events
+
+    def follow(
+        self, context: StepContext, published: PublishedVersion | None = None, others: Sequence[PublishedVersion] = ()
+    ) -> None:
+        """Take over what the step protocol knows. Call it when all effects of its last event are carried out.
+
+        Args:
+            context: of the step protocol.
+            published: the weights that answer in place of the last commit, if any.
+            others: further model versions that a client can select (`serve.versions`).
+        """
+        held = context.held
+        member = context.view.member(context.me.peer_id)
+        is_member = member is not None and member.stage == context.me.stage and context.paxos.is_admitted
+
+        def version(commit: int) -> int:
+            return step_id(context.timeline_of(commit), commit) if commit >= 0 else -1
+
+        situation = serving.Situation(
+            context.view,
+            context.me.stage if is_member else -1,
+            version(context.step),
+            held.built,
+            version(held.commit),
+            held.applying is not None or held.loading or held.restoring,
+            context.finished or self._parts.log.ended_at is not None,
+            context.decision.level,
+            tuple(one.version for one in others if one.is_loaded),
+            frozenset(peer for peer in context.decision.spares if context.is_holder(peer)),
+        )
+        if published is not None:
+            loaded = published.version if published.is_loaded else -1
+            situation = replace(situation, newest=published.version, held=loaded, is_changing=False)
+        if situation != self.protocol.context.situation:
+            self.handle(situation)
+
+    def handle(self, event: serving.Event) -> None:
+        """Give an event to the protocol, and carry out its effects. Events that they cause come after all of them."""
+        self._events.append(event)
+        if self._busy:
+            return
+        self._busy = True
+        try:
+            while self._events:
+                event = self._events.popleft()
+                for effect in self.protocol.handle(self._clock.monotonic(), event):
+                    self._execute(effect)
+        except Exception as error:
+            self._on_broken(event, error)
+            raise
+        finally:
+            self._busy = False
+
+    async def keep_time(self) -> None:
+        """Send a `Tick` regularly."""
+        while True:
+            await asyncio.sleep(self.protocol.context.setup.tick_s)
+            self.handle(events.Tick())
+
+    # Effects
+
+    def _execute(self, effect: serving.Effect) -> None:
+        parts = self._parts
+        match effect:
+            case effects.Send(to, message, payload):
+                parts.peers.send(to, message, payload)
+            case serving.ComputeBatch(number, batch):
+                parts.shards.generate(batch, partial(self._computed, number))
+            case serving.Answered() if effect.update.finish is None:
+                if (receive := self._receivers.get(effect.key)) is not None:
+                    receive(effect)
+            case serving.Answered() | serving.Refused() | serving.StateKnown():
+                if (receive := self._receivers.pop(effect.key, None)) is not None:
+                    receive(effect)
+            case serving.KeepVersions(versions):
+                parts.shards.keep_versions(versions)
+            case RouteEnded():
+                parts.count(effect)
+            case effects.Notify(event):
+                parts.log.add(event)
+            case effects.RestartShards(reason):
+                parts.shards.restart(reason)
+
+    def _computed(self, number: int, result: Computed) -> None:
+        self.handle(serving.BatchComputed(number, result))

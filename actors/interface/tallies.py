@@ -1,0 +1,189 @@
+"""Serving records: running totals of the tokens that a participant has seen others compute, with its signature.
+
+Nobody counts its own work. The neighbours on a route do, and so does the gateway's participant. A total replaces the
+earlier ones of its page, so the records grow with keys and participants, and not with requests.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+
+from actors.inference.serving.requests import MAX_ACCOUNT, RouteEnded
+from actors.steps.schema.digest import digest
+from actors.steps.schema.message import ADDED
+
+PAGE_ROWS = 256
+"""Rows that are signed and sent together."""
+
+# Of one process. After the first number, further API keys are counted together; after the second, nothing new is.
+NAMED_ROWS = 1 << 14
+MAX_ROWS = 1 << 15
+
+MAX_KEPT_ROWS = 1 << 17
+"""The most rows of one signer, over all its processes."""
+OTHER_KEYS = "(others)"
+MAX_TEXT = 64
+
+
+class Witness(StrEnum):
+    """Where on the route the signer was."""
+
+    GATEWAY = "gateway"
+    BEFORE = "before"
+    """The signer was in the stage before."""
+    AFTER = "after"
+
+
+@dataclass(frozen=True)
+class Row:
+    """The work of one participant in one stage, for one API key at one gateway."""
+
+    witness: Witness
+    gateway: str
+    """Peer id."""
+    key: str
+    """Name of the API key; empty without one."""
+    peer_id: str
+    stage: int
+    requests: int = 0
+    prompt_tokens: int = 0
+    new_tokens: int = 0
+    repeated_tokens: int = 0
+    """The tokens that were computed again, to rebuild a cache that was lost."""
+    cached_tokens: int = field(default=0, metadata=ADDED)
+    """Further tokens of prompts, which came from a prefix cache."""
+
+    @property
+    def tokens(self) -> int:
+        """All that were computed."""
+        return self.prompt_tokens + self.new_tokens + self.repeated_tokens
+
+
+@dataclass(frozen=True)
+class Tally:
+    """One page of a signer's totals."""
+
+    signer: str
+    page: str
+    """The name of the page, unique among those of all processes of the signer."""
+    number: int
+    """The number of this version of the page. Only the highest one counts."""
+    rows: tuple[Row, ...]
+    signature: bytes = b""
+
+    def text(self, run_id: str, config_hash: str) -> bytes:
+        """Return what is signed."""
+        return f"tessera/served/1\n{run_id}\n{config_hash}\n".encode() + digest(replace(self, signature=b""))
+
+    @property
+    def is_plausible(self) -> bool:
+        """Whether an honest participant can have made it."""
+        return len(self.page) <= MAX_TEXT and 0 < len(self.rows) <= PAGE_ROWS and all(map(self._may_have, self.rows))
+
+    def _may_have(self, row: Row) -> bool:
+        numbers = (row.stage, row.requests, row.prompt_tokens, row.new_tokens, row.repeated_tokens, row.cached_tokens)
+        is_witness = row.gateway == self.signer if row.witness is Witness.GATEWAY else row.peer_id != self.signer
+        is_short = len(row.key) <= MAX_ACCOUNT and max(len(row.gateway), len(row.peer_id)) <= MAX_TEXT
+        return is_witness and is_short and min(numbers) >= 0
+
+
+class OwnTallies:
+    """The totals of one process.
+
+    Args:
+        me: its peer id.
+        process: random; another one after each restart.
+        sign: returns the signature of a tally.
+    """
+
+    def __init__(self, me: str, process: str, sign: Callable[[Tally], bytes]) -> None:
+        self._me = me
+        self._process = process
+        self._sign = sign
+        self._rows: list[Row] = []
+        self._places: dict[Row, int] = {}
+        """A row without counts -> its place in `_rows`."""
+        self._changed: set[int] = set()
+        """Pages."""
+        self._number = 0
+
+    def count(self, ended: RouteEnded) -> bool:
+        """Count what this participant has seen of a route; return False if there was no room for it."""
+        if not (ended.prompt_tokens or ended.new_tokens or ended.repeated_tokens):
+            return True
+        return False not in [self._add(empty, ended) for empty in self._seen(ended)]
+
+    def _seen(self, ended: RouteEnded) -> Iterator[Row]:
+        if ended.stage < 0:
+            beside = dict.fromkeys(range(len(ended.route)), Witness.GATEWAY)
+        else:
+            beside = {ended.stage - 1: Witness.AFTER, ended.stage + 1: Witness.BEFORE}
+        for stage, witness in beside.items():
+            if 0 <= stage < len(ended.route) and (ended.stage < 0 or ended.route[stage] != self._me):
+                yield Row(witness, ended.entry, ended.account[:MAX_ACCOUNT], ended.route[stage][:MAX_TEXT], stage)
+
+    def _add(self, empty: Row, ended: RouteEnded) -> bool:
+        if empty not in self._places and len(self._rows) >= NAMED_ROWS:
+            empty = replace(empty, key=OTHER_KEYS)
+        if empty not in self._places:
+            if len(self._rows) >= MAX_ROWS:
+                return False
+            self._places[empty] = len(self._rows)
+            self._rows.append(empty)
+        place = self._places[empty]
+        row = self._rows[place]
+        self._rows[place] = replace(
+            row,
+            requests=row.requests + (ended.prompt_tokens > 0),
+            prompt_tokens=row.prompt_tokens + ended.prompt_tokens,
+            new_tokens=row.new_tokens + ended.new_tokens,
+            repeated_tokens=row.repeated_tokens + ended.repeated_tokens,
+            cached_tokens=row.cached_tokens + ended.cached_tokens,
+        )
+        self._changed.add(place // PAGE_ROWS)
+        return True
+
+    def news(self) -> list[Tally]:
+        """Return the pages that have changed since the last call, signed."""
+        pages = sorted(self._changed)
+        self._changed = set()
+        made = []
+        for page in pages:
+            self._number += 1
+            rows = tuple(self._rows[page * PAGE_ROWS : (page + 1) * PAGE_ROWS])
+            tally = Tally(self._me, f"{self._process}-{page}", self._number, rows)
+            made.append(replace(tally, signature=self._sign(tally)))
+        return made
+
+
+class TallyBook:
+    """The newest tally of each page. It checks no signatures."""
+
+    def __init__(self) -> None:
+        self._pages: dict[tuple[str, str], tuple[int, Tally]] = {}
+        """Signer and page -> `changes` when it came, and the tally."""
+        self._rows: Counter[str] = Counter()
+        self.changes = 0
+        self.full: set[str] = set()
+        """Signers of which a tally was refused, because they have too many rows."""
+
+    def add(self, tally: Tally) -> bool:
+        """Take a tally; return whether it is news."""
+        old = self._pages.get((tally.signer, tally.page), (0, None))[1]
+        if old is not None and old.number >= tally.number:
+            return False
+        rows = self._rows[tally.signer] + len(tally.rows) - (len(old.rows) if old else 0)
+        if rows > MAX_KEPT_ROWS:
+            self.full.add(tally.signer)
+            return False
+        self.changes += 1
+        self._pages[tally.signer, tally.page] = (self.changes, tally)
+        self._rows[tally.signer] = rows
+        return True
+
+    def since(self, changes: int = 0) -> list[Tally]:
+        """Return the tallies that have come since `changes` had this value, by signer and page."""
+        return [self._pages[key][1] for key in sorted(self._pages) if self._pages[key][0] > changes]
