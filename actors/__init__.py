@@ -12,7 +12,3 @@ and `serving/replica.py` batches it for the shard. The last stage samples the to
 
 The protocols are pure state machines. `participant/runtime.py` gives them events, and executes their effects.
 """
-
-from checkpoint.compat.moved import install
-
-install()

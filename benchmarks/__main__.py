@@ -79,7 +79,6 @@ from benchmarks.soak import command as soak
 from benchmarks.state import command as state
 from benchmarks.wan import command as wan
 from benchmarks.weeks import command as weeks
-from orchestrator.config.old_settings import renamed_arguments
 from orchestrator.run.local.local_cluster import worker_python_path
 
 BENCHMARKS = {
@@ -136,9 +135,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         benchmark.options(commands[name])
     options = parser.parse_args(arguments)
     os.environ["PYTHONPATH"] = worker_python_path()  # the processes of a benchmark find this package in any folder
-    if getattr(options, "set", None):  # they override the benchmark's own settings, which have today's names
-        options.set, warning = renamed_arguments(options.set)
-        sys.stderr.write(warning)
     figures = BENCHMARKS[options.name].run(options)
     table = Table("figure", "value", title=f"bench {options.name} ({os.cpu_count()} cores)")
     for figure, value in figures.items():

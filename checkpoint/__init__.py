@@ -7,7 +7,3 @@ When a training run diverges, its parameters can stay finite, so a checkpoint is
 pretrained model, the limit is 1.5 L + 4. The first step of a resumed run is judged likewise, except with
 `consensus.liars`. An open run's checkpoints are not judged at all.
 """
-
-from checkpoint.compat.moved import install
-
-install()

@@ -10,10 +10,8 @@ import io
 import pickle
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import partial
 
 from checkpoint.catalog import missing_files
-from checkpoint.compat.moved import moved_name
 from checkpoint.format.errors import CheckpointError, IncompleteError, StoreError, UnsupportedVersionError
 from checkpoint.format.hashing import digest
 from checkpoint.format.manifest import Manifest
@@ -129,9 +127,6 @@ def _existing(store: Store, id: CheckpointId) -> Manifest | None:
         raise
     except CheckpointError:
         return None
-
-
-__getattr__ = partial(moved_name, __name__)
 
 
 def dcp_metadata(indexes: Iterable[PartIndex]) -> bytes:

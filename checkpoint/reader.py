@@ -13,7 +13,6 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from checkpoint.compat.moved import warn
 from checkpoint.format.errors import IncompatibleError, SealedError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.part_index import Entry, PartIndex
@@ -85,22 +84,9 @@ class Reader:
         name: of the state, for messages.
         parts: where its tensors are.
         keys: of sealed layers.
-
-    `Reader(store, manifest, stages)` is the old form of `open_checkpoint`.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        name: str | Manifest,
-        parts: Iterable[Any] | None = None,
-        stages: Iterable[int] | None = None,
-        keys: Iterable[bytes] = (),
-    ) -> None:
-        if isinstance(name, Manifest):
-            warn("Reader(store, manifest)", "open_checkpoint(store, manifest)")
-            parts = _parts(store, name, stages if parts is None else parts)
-            name = f"checkpoint {name.id.folder}"
+    def __init__(self, store: Store, name: str, parts: Iterable[StoredPart], keys: Iterable[bytes] = ()) -> None:
         self._store = store
         self._name = name
         self._keys = {commitment(key): key for key in keys}
@@ -108,7 +94,7 @@ class Reader:
         self._paths: dict[int, tuple[str, ...]] = {}
         """Id of an index -> the paths of its data files."""
         self._entries: dict[str, list[tuple[PartIndex, Entry]]] = {}
-        for part in parts or ():
+        for part in parts:
             self._paths[id(part.index)] = part.paths
             for entry in part.index.entries:
                 self._entries.setdefault(entry.slice.name, []).append((part.index, entry))

@@ -3,10 +3,3 @@
 Begin with `cli/main.py` for a command, `hosting/__init__.py` for the life of a club, `run/driver.py` for the start of a
 run, and `gateway/server.py` for a request to the API.
 """
-
-import sys
-
-from orchestrator.compat.old_modules import LabImporter, RenamedImporter
-
-sys.meta_path.insert(0, LabImporter())  # first: a leftover __pycache__ would make the old folder a package
-sys.meta_path.append(RenamedImporter())

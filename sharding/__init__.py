@@ -2,9 +2,3 @@
 
 Begin with `plan/partition.py` for the split, `engine/engine.py` for training, and `generation/decoder.py` for decoding.
 """
-
-import sys
-
-from sharding.compat import RenamedImporter
-
-sys.meta_path.append(RenamedImporter())

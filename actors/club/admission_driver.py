@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -101,8 +100,7 @@ class AdmissionDriver:
         if self.admissions.layers(me.peer_id) or not context.proofs.newest.votes:
             return None
         wanted = StageRequest(0, me.generation, me.name, context.setup.wished_stage, context.process.memory, "", False)
-        unlimited = copy.copy(context)  # `replace` would read its deprecated fields, which warn
-        unlimited.setup = replace(context.setup, admits=lambda peer, stage: True)
+        unlimited = replace(context, setup=replace(context.setup, admits=lambda peer, stage: True))
         groups = (*context.decision.groups, (me.peer_id, context.setup.group))
         decision = replace(context.decision, groups=tuple(sorted(set(groups))))
         return stage_for(unlimited, me.peer_id, wanted, strengths(context), decision)

@@ -2,35 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Annotated, Literal
 
 from annotated_types import Interval, Unit
 
 from actors.interface.listen_address import AUTO
-
-
-@dataclass(frozen=True)
-class RunMode:
-    """Deprecated: `Site` says what a driver is to its run."""
-
-    is_whole: bool
-    """It makes the run's keys and starts all first participants, so no other site has to agree with its choices."""
-    is_guest: bool
-    """Whether the driver joins a run that is under way, and only ever leaves it."""
-    folder: Path
-    """In a run with other sites, the folder with the roster and the keys of this site's participants."""
-
-    @property
-    def has_other_sites(self) -> bool:
-        """Whether the run has begun, or may begin, with participants of other drivers."""
-        return not self.is_whole
-
-    def ends_run(self, *, failed: bool) -> bool:
-        """Whether the run ends for all with this driver. If one of several sites fails, the others may go on."""
-        return not self.is_guest and (self.is_whole or not failed)
 
 
 @dataclass(frozen=True)
@@ -110,9 +87,3 @@ class MeshConfig:
     hands_over: bool = False
     """The labs have a cut for each majority, so the run writes a checkpoint and ends when one of them has to go.
     `tessera host` and `tessera join` set it."""
-
-    @property
-    def mode(self) -> RunMode:
-        """Deprecated: use `RunConfig.site`."""
-        warnings.warn("`mesh.mode` is replaced by `config.site`.", DeprecationWarning, stacklevel=2)
-        return RunMode(not self.invitation_dir, self.joins, Path(self.invitation_dir))

@@ -297,10 +297,6 @@ class MeshActor:
         """See `ReportSinkOpener.written_decisions`."""
         return () if self._spec.sink is None else self._spec.sink.written_decisions(after)
 
-    def audit(self) -> dict[str, Any]:
-        """Deprecated: see `ParticipantProcess.audit`."""
-        return dict(self._wait(self._process.audit()))
-
     def end(self) -> None:
         """Release everything; the caller kills the actor afterwards."""
         self._wait(self._process.end())

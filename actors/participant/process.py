@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import ray
 
@@ -570,10 +570,6 @@ class ParticipantProcess:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""
         if self._runtime is not None:
             self._runtime.remove_voters(RemoveVoters(view_number, voters, signature))
-
-    async def audit(self) -> dict[str, Any]:
-        """Deprecated: return the id of this process, and what its shards hold."""
-        return {"pid": os.getpid(), "shards": await _opened(self._runtime).shards.inventory()}
 
     async def end(self) -> None:
         """Release everything; the caller kills the actor afterwards."""

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from actors.run_events.base import RunEvent, Severity, event
-from checkpoint.compat.moved import moved_name
 
 
 @event("disk", Severity.WARNING)
@@ -105,6 +102,3 @@ class ReportNotWritten(RunEvent):
 
     reason: str
     template = "the report cannot be written: {reason}"
-
-
-__getattr__ = partial(moved_name, __name__)

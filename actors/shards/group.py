@@ -120,9 +120,6 @@ class ShardGroup(Protocol):
     def submit(self, operation: Operation) -> Awaitable[Answer]:
         """Start an operation on all devices; return their common answer."""
 
-    async def inventory(self) -> list[Any]:
-        """Deprecated: return what each device holds."""
-
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
 

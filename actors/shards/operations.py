@@ -10,13 +10,9 @@ import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import numpy as np
-
-from actors.shards.storage.state_saver import StateWritten as StateWritten
+from actors.shards.storage.state_saver import StateWritten
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import KeptGradient
-from actors.steps.core.arrays import rank_ranges as rank_ranges
-from checkpoint.compat.moved import deprecated
 
 Operation = effects.ShardOperation
 
@@ -43,15 +39,6 @@ FAILURES = (
 )
 WRITES = (effects.ExportState, effects.SaveSnapshot, effects.SavePart, effects.FinalizeStage)
 """Operations that end with a write to a disk or store. `Shard.finish` does that beside later operations."""
-
-
-def split(operation: Operation, lengths: Sequence[int]) -> list[Operation]:
-    """Deprecated: return the operation for each rank, with its `lengths[rank]` elements of an average."""
-    deprecated("split")
-    if isinstance(operation, effects.ApplyUpdate) and isinstance(operation.average, np.ndarray):
-        parts = np.split(operation.average, np.cumsum(lengths)[:-1])
-        return [dataclasses.replace(operation, average=part) for part in parts]
-    return [operation] * len(lengths)
 
 
 def combine(answers: Sequence[Answer]) -> Answer:

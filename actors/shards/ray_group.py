@@ -27,14 +27,13 @@ from actors.shards.direct_channel import ChannelClosedError, DirectChannel
 from actors.shards.forking import shard_runtime_env
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
 from actors.shards.handover import Handover, Handovers, WrittenResult
-from actors.shards.operations import WRITES, Answer, Operation, combine, rank_ranges
+from actors.shards.operations import WRITES, Answer, Operation, combine
 from actors.shards.shard_actor import ShardActor
 from actors.shards.shared_vectors import FP32, SharedVectors
-from actors.steps.core.arrays import Float32, KeptGradient
+from actors.steps.core.arrays import Float32, KeptGradient, rank_ranges
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameters
 from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import Job, NotFinite
-from checkpoint.compat.moved import deprecated
 from sharding.generation.batch import Batch, Computed
 from sharding.plan.pairs import NO_TALLY
 from sharding.plan.tensor_split import proportional_ranges
@@ -270,11 +269,6 @@ class RayShardGroup:
 
     def _call_all(self, method: str, *arguments: object) -> list[Any]:
         return [self._call(rank, method, *arguments) for rank in range(len(self._actors))]
-
-    async def inventory(self) -> list[Any]:
-        """Deprecated: return `ShardActor.inventory` of each device."""
-        deprecated("inventory")
-        return await self._answers(self._call_all("inventory"))
 
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""

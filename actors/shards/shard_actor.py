@@ -43,7 +43,8 @@ from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
-from checkpoint.storage.user_folders import UnusableFolderError, user_folder
+from checkpoint.storage.user_folders import user_folder
+from checkpoint.storage.written_paths import UnusableFolderError
 from sharding.devices import need_no_c_compiler
 from sharding.measurement.card_lists import follow_ray
 from sharding.measurement.stopwatch import Activity, Stopwatch
@@ -334,16 +335,6 @@ class ShardActor:
         """Write what `execute` has begun, beside later operations."""
         answer: Answer = self._shard.finish(operation)
         return answer
-
-    def inventory(self) -> dict[str, Any]:
-        """Deprecated: return the engine's parameters, and the elements of those of all modules that still exist."""
-        from torch.nn import Module
-
-        gc.unfreeze()  # or `get_objects` leaves out what `build` has made
-        modules = [one for one in gc.get_objects() if issubclass(type(one), Module)]
-        gc.freeze()
-        constructed = sum(one.numel() for module in modules for one in module.parameters(recurse=False))
-        return {"held": self._engine.inventory(), "constructed": constructed}
 
     @ray.method(concurrency_group="control")
     def slow_down(self, factor: float, seconds: float) -> None:

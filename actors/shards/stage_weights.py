@@ -23,8 +23,6 @@ from sharding.pretrained.stage_tensors import stage_shapes
 RETRY_S = 60.0
 MAX_RETRY_S = 900.0
 
-PROGRESS_S = 20.0
-"""Deprecated: only programs of earlier releases read this."""
 NO_SOURCE = "This machine does not have the model."
 
 

@@ -26,11 +26,11 @@ from actors.run_events.participant import (
 )
 from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
 from actors.shards.group import BuiltStage, GeneratingGroup, ShardGroup, ShardLostError
-from actors.shards.operations import Operation, Outcome, SnapshotFailed, StateWritten
+from actors.shards.operations import Operation, Outcome, SnapshotFailed
 from actors.shards.profiler import StepProfiler
 from actors.shards.stage_weights import Prepared, StageWeights
 from actors.shards.storage.chunk_writer import ChunkWriter
-from actors.shards.storage.state_saver import snapshot_folder
+from actors.shards.storage.state_saver import StateWritten, snapshot_folder
 from actors.shards.storage.stored_rounds import store_round
 from actors.shards.token_reader import TokenReader
 from actors.steps.averaging.rounding import pays_to_compile, why_not_compiled
@@ -587,10 +587,6 @@ class ShardSupervisor:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
         if self._group is not None:
             self._group.slow_down(factor, seconds)
-
-    async def inventory(self) -> list[Any]:
-        """Deprecated: return what each shard holds."""
-        return list(await cast(Any, self._group).inventory())
 
     # Errors
 

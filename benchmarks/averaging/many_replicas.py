@@ -20,7 +20,8 @@ from benchmarks.averaging.stacked import Candidate, StackedReplicas
 from benchmarks.quality.training import speeches
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.samples.source import CorpusTokens, OpenTokens
+from orchestrator.data.samples.corpus_tokens import CorpusTokens
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.planning.traffic_settings import MANY_REPLICAS_SETTINGS, many_replicas_settings
 from orchestrator.planning.worth.prices import PRICED_INTERVAL
 from orchestrator.run.preparation.resolve import resolve_data

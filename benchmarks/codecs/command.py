@@ -8,8 +8,6 @@ import os
 from pathlib import Path
 
 from benchmarks.result_cache import PUBLISHED, add_stored_option
-from checkpoint.compat.moved import warn
-from orchestrator.environment.installation.import_path import ROOT
 
 OUTPUT = Path("outputs/bench-codecs")
 
@@ -33,7 +31,4 @@ def run(given: argparse.Namespace) -> dict[str, float]:
 
     size = SHORT if given.short else SEARCH if given.search else FULL
     folder = given.folder or (PUBLISHED if given.stored else OUTPUT)
-    if folder.resolve() == ROOT / "docs" / "data":
-        warn("docs/data", "benchmarks/data", stacklevel=2)
-        folder = PUBLISHED
     return compare(size, given.codec or [], folder, given.threads, given.docs, 0 if given.stored else given.minutes)

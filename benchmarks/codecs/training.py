@@ -14,15 +14,16 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.data.samples.source import CorpusTokens, OpenTokens
+from orchestrator.data.samples.corpus_tokens import CorpusTokens
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.reference.training import ReferenceStep, train_whole_model
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.interface import StageModule
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer
 from sharding.plan.presets import PRESETS
+from sharding.train_config import TrainConfig
 
 STAGES = 4
 VALIDATION_STEPS = 4

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,7 +13,6 @@ import torch
 
 from benchmarks.devices.engine_driver import EngineDriver, build_engine, served_stage
 from benchmarks.devices.rank_settings import RankSettings
-from checkpoint.compat.moved import moved_name
 from sharding.measurement.device import peak_memory as peak_memory_of
 from sharding.measurement.device import synchronize
 from sharding.model.stage import build_stage
@@ -230,6 +228,3 @@ def muon_speed(settings: RankSettings, rank: int) -> Round:
         return {"seconds": (time.perf_counter() - began) * 1e9 / matrix.numel()}
 
     return run
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from actors.interface.token_source import Int32, TokenSource
-from actors.steps.core.setup import TrainConfig
 from benchmarks.codecs.contenders import CONFIGURED
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
@@ -29,6 +28,7 @@ from sharding.codecs.whole_model import Crossings
 from sharding.config import CodecConfig, ModelConfig, OptimizerConfig
 from sharding.model.stage import whole_model
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 
 COMPARED = ("dense", "int8", "int4", "transform-16x")
 STAGES = 3

@@ -28,7 +28,8 @@ from actors.transport.wire.schema import Lane
 from benchmarks.hostile.connects import client_hello
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.invitations import RunData
-from orchestrator.run.participants.tickets import CHECKSUM_BYTES, PREFIX, Ticket
+from orchestrator.run.participants.pasted_ticket import CHECKSUM_BYTES, PREFIX
+from orchestrator.run.participants.tickets import Ticket
 
 ANSWER_S = 0.05
 """How long an attacker waits for an answer, so that the participant handles what it has sent."""

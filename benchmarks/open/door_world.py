@@ -43,13 +43,13 @@ from orchestrator.open_run.admission.messages import read_request
 from orchestrator.open_run.admission.service import DoorService
 from orchestrator.open_run.contributor.minimums import Machine
 from orchestrator.run.doctor.greeting import Greeter
-from orchestrator.run.driver import EXIT_CODES
 from orchestrator.run.joining.background import comes_back
 from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run, RunningSystem
 from orchestrator.run.joining.ticket_config import joining_config
 from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.site_ending import EXIT_CODES
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Quality
 from orchestrator.testing.runtime.home import Home

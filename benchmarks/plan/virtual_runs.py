@@ -9,7 +9,6 @@ import sys
 from dataclasses import dataclass
 from statistics import median
 
-from actors.steps.core.setup import TrainConfig
 from actors.steps.pipeline.schedules import schedule_of
 from benchmarks.plan.compared_step import ComparedStep
 from benchmarks.testbed.virtual_steps import STEPS, virtual_steps
@@ -20,6 +19,7 @@ from orchestrator.testing.network import Quality
 from orchestrator.testing.runtime.numpy_model import base_spec
 from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
+from sharding.train_config import TrainConfig
 
 MICROBATCHES = 12
 SIZE = 2

@@ -27,7 +27,8 @@ from benchmarks.codecs.training import (
 from benchmarks.quality.arms import HOME, Arm, Size
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.samples.source import CorpusTokens, OpenTokens
+from orchestrator.data.samples.corpus_tokens import CorpusTokens
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.run.reference.local_steps import ReplicatedModel
 from orchestrator.run.reference.training import Learner, ReferenceStep, WholeModel, train_steps

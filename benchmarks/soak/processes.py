@@ -17,7 +17,7 @@ from actors.interface.clock import Clock
 from actors.participant.event_log import EventLog
 from benchmarks.soak.recorded_run import STEP_S, RecordedRun
 from orchestrator.environment.output.files import write_atomic
-from orchestrator.run.monitoring.monitor import CommitOrder
+from orchestrator.run.monitoring.commit_order import CommitOrder
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.report.totals import StepFigures
 from orchestrator.telemetry.sinks.recorder import MIN_REPORT_INTERVAL_S, Recorder

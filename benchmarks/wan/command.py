@@ -12,9 +12,6 @@ from benchmarks.wan.unlike_machines import heterogeneous_efficiency
 from benchmarks.wan.virtual_runs import VirtualRuns
 from benchmarks.wan.wan_run import COMMON, RUNS, WanRun
 
-REAL_ONLY = "wan_efficiency"
-"""Deprecated: only programs of earlier releases read this."""
-
 
 class ComparedRuns:
     """Makes each run when it is first needed.

@@ -61,8 +61,6 @@ RUNS: dict[str, list[str]] = {
 """Name -> settings."""
 SUMMED = ("seconds", "work_seconds", "averaging_bytes")
 HOME_CONFIG = RUN_CONFIGS / "mixed_homes.yaml"
-TWO = ["layout.replicas=2"]
-"""Deprecated: only programs of earlier releases read this."""
 
 
 def home_averaging() -> list[str]:

@@ -13,8 +13,6 @@ import hashlib
 import re
 from dataclasses import dataclass, field
 
-from checkpoint.compat.moved import warn
-
 MANIFEST = "manifest.json"
 DCP_METADATA = ".metadata"
 MAX_TIMELINE = 9999
@@ -56,12 +54,6 @@ class CheckpointId:
     def __post_init__(self) -> None:
         if not (0 <= self.timeline <= MAX_TIMELINE and 0 <= self.commit <= MAX_COMMIT):
             raise ValueError(f"timeline {self.timeline}, commit {self.commit} is out of range.")
-
-    @property
-    def history(self) -> int:
-        """The old name of `timeline`."""
-        warn("CheckpointId.history", "CheckpointId.timeline")
-        return self.timeline
 
     @property
     def folder(self) -> str:

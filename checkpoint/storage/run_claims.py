@@ -17,7 +17,8 @@ from checkpoint.format.errors import StoreError
 from checkpoint.format.names import MAX_TIMELINE
 from checkpoint.format.strict_json import Fields, MalformedError, decode, encode
 from checkpoint.storage.store import Store
-from checkpoint.storage.user_folders import UnusableFolderError, checked_name
+from checkpoint.storage.user_folders import checked_name
+from checkpoint.storage.written_paths import UnusableFolderError
 
 FOLDER = "runs"
 MAX_BYTES = 4096

@@ -8,8 +8,7 @@ import re
 from pathlib import Path
 
 from checkpoint.format.names import NAME_CHARACTERS
-from checkpoint.storage.written_paths import UnusableFolderError as UnusableFolderError
-from checkpoint.storage.written_paths import meant_path
+from checkpoint.storage.written_paths import UnusableFolderError, meant_path
 
 MAX_NAME = 64
 """The maximum length of a name, in characters. Certificates allow no longer name."""

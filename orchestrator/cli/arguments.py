@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from functools import partial
 
-from checkpoint.compat.moved import moved_name
 from orchestrator.cli import (
     commands_club,
     commands_demos,
@@ -20,7 +18,6 @@ from orchestrator.cli import (
     commands_trustee,
     declaring,
 )
-from orchestrator.cli.declaring import FinishParsing as FinishParsing
 from orchestrator.cli.declaring import Handler
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.cli.path_arguments import mark_paths
@@ -84,6 +81,3 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     Unlike argparse, this accepts settings before, between and after options.
     """
     return declaring.parse_with(argument_parser(), arguments)
-
-
-__getattr__ = partial(moved_name, __name__)

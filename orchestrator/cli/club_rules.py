@@ -9,7 +9,7 @@ from collections.abc import Callable
 from rich.console import Console
 
 from checkpoint.sealing.charter import Charter
-from orchestrator.artifacts.trustee.command import approve_command, plain_printer, trustee_command
+from orchestrator.artifacts.trustee.command import approve_command, plain_printer
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed
 from orchestrator.club.formats.approval import approval_code
@@ -19,18 +19,9 @@ from orchestrator.club.log.run_rules import why_not_allowed
 from orchestrator.club.people.consents import open_questions
 from orchestrator.club.people.governance import Governance, Question, ask, request_lines, run_change_lines
 from orchestrator.club.people.setting_requests import SettingRequests
-from orchestrator.club.short_visits import MAX_CALLED as MAX_CALLED
-from orchestrator.club.short_visits import exchange_mail as exchange_mail
-from orchestrator.club.short_visits import send_mail as send_mail
+from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.features.club_scores import standing_grant
-
-
-def club_rules_command(options: argparse.Namespace, console: Console) -> int:
-    """Run the action that `options.action` names, for programs of earlier releases. Raises ValueError, OSError."""
-    handlers = {"join": join, "remove": remove, "rule": rule, "forget": forget}
-    handlers |= {"approve": approve, "refuse": refuse, "withdraw": withdraw}
-    return handlers.get(options.action, trustee_command)(options, console)
 
 
 def approve(options: argparse.Namespace, console: Console) -> int:

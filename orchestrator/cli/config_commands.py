@@ -6,13 +6,12 @@ import argparse
 import dataclasses
 import math
 from collections.abc import Callable, Sequence
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from checkpoint.compat.moved import moved_name
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.artifacts.saved.continued_config import load_for
@@ -249,6 +248,3 @@ def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Cons
     for note in (*invitation_notes(config, members, sites), *invitation_readers(config)):
         console.print(note, markup=False, highlight=False, soft_wrap=True)
     return 0
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -7,8 +7,6 @@ from dataclasses import replace
 
 from rich.console import Console
 
-from orchestrator.artifacts.export.sample_display import CLOSES as CLOSES
-from orchestrator.artifacts.export.sample_display import OPENS as OPENS
 from orchestrator.artifacts.export.sample_display import show_samples
 from orchestrator.artifacts.export.text_stream import without_control_codes
 from orchestrator.config.run_config import ConfigError, RunConfig

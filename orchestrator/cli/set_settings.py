@@ -13,9 +13,9 @@ from rich.console import Console
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import joined_folders
 from actors.steps.consensus.change_order import ChangeOrder
-from orchestrator.cli.club_rules import exchange_mail, send_mail
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.people.setting_requests import SettingRequests
+from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import has_reference
 from orchestrator.config.loading import from_yaml

@@ -15,7 +15,7 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus, RunPhase
 from actors.limits.allowance import LEAVE
-from actors.participant.storage.state_dir import NOTICE
+from actors.participant.storage.state_dir import NOTICE, joined_folder
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.contributors import public_name
 from orchestrator.club.folder.club_folder import ClubFolder
@@ -30,7 +30,7 @@ from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.local.active_runs import find_run
-from orchestrator.run.local.join_lock import LOCK, RunningJoin, joined_folder, running_join, seat_here
+from orchestrator.run.local.join_lock import LOCK, RunningJoin, running_join, seat_here
 from orchestrator.run.local.local_cluster import keep_local_cluster
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.local.shared_home import Place

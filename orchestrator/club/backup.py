@@ -35,8 +35,7 @@ from checkpoint.storage.bundles import TEXTS
 from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.zip_entries import Entry, Listing, content, listing
 from orchestrator.artifacts.trustee.key_folder import KEY_FILE
-from orchestrator.club.folder.host_record import HOST_FILES as HOST_FILES
-from orchestrator.club.folder.host_record import REVOKED, TICKETS
+from orchestrator.club.folder.host_record import HOST_FILES, REVOKED, TICKETS
 from orchestrator.club.folder.stored_state import RESTORED
 from orchestrator.club.formats.notice import stored_notice
 from orchestrator.club.log.head import FILE as HEAD

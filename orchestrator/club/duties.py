@@ -6,10 +6,9 @@ keeps the files that the club has accepted.
 
 from __future__ import annotations
 
-import contextlib
 import math
-from collections.abc import Callable, Iterator, Sequence
-from functools import cache, partial
+from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path
 
 from actors.club.agreed_file import note_requested
@@ -17,7 +16,6 @@ from actors.limits.config import LimitsConfig
 from actors.participant.storage.state_dir import NOTICE, mail_folder
 from actors.transport.security.identity import Identity
 from checkpoint.admissions import stored_applicants
-from checkpoint.compat.moved import deprecated, moved_name
 from checkpoint.format.errors import StoreError
 from checkpoint.format.holdings import Holdings
 from checkpoint.format.names import CheckpointId
@@ -54,7 +52,7 @@ from orchestrator.club.versions.shared_text import DISK_SHARE, has_room, tokens_
 from orchestrator.club.versions.version_data import DATA
 from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.features.club_scores import WantedScores
-from orchestrator.run.joining.clock import CLOCK, Clock, repeating
+from orchestrator.run.joining.clock import CLOCK, Clock
 
 # The time between two looks into the store. Each request to a bucket costs money.
 LOOK_S = 2.0
@@ -341,15 +339,3 @@ class Duties:
 
 def _pinned(notice: Notice) -> set[CheckpointId]:
     return {id for one in pinned_checkpoints(notice.versions) if (id := CheckpointId.parse(one))}
-
-
-@contextlib.contextmanager
-def doing_duties(folder: Path, notice: Notice, say: Callable[[str], None], limits: LimitsConfig) -> Iterator[None]:
-    """Deprecated: do a member's duties in the background while the block runs its participant. The runner does that."""
-    deprecated("doing_duties")
-    duties = Duties(folder, say, limits)
-    with repeating(lambda: duties.look(has_run=True), LOOK_S, "duties"):
-        yield
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -14,7 +14,6 @@ from rich.console import Console
 from actors.limits.allowance import LEAVE
 from actors.messaging.gossip_driver import read_saved
 from actors.participant.storage.state_dir import CORRECTIONS, HEARD
-from checkpoint.compat.moved import moved_name
 from orchestrator.club.backup import HOST_CONFIG, remember_command
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
@@ -470,6 +469,3 @@ class HostCommand:
 def _has_history(standing: StoredState) -> bool:
     """Whether the club's first training has begun or is approved, so that this command cannot change its settings."""
     return standing.has_begun or standing.has_history or standing.awaits_first_jobs
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -26,9 +26,8 @@ from orchestrator.club.system import CommandSystem
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.joining.background import Waiting
-from orchestrator.run.joining.role import Role as Role
-from orchestrator.run.joining.runner import take_part as take_part
-from orchestrator.run.joining.runner import take_part_in_locked as take_part_in_locked
+from orchestrator.run.joining.role import Role
+from orchestrator.run.joining.runner import take_part
 from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import flat

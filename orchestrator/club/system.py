@@ -31,7 +31,6 @@ from orchestrator.run.doctor.greeting import Greeter, greet_all
 from orchestrator.run.doctor.path import measure_speed
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.system import JoiningSystem, RunningSystem
-from orchestrator.run.joining.system import Run as Run
 from orchestrator.telemetry.lobby import LobbyDisplay
 
 

@@ -12,7 +12,6 @@ from actors.interface.listen_address import AUTO, NOWHERE
 from actors.limits.allowance import hours_of
 from actors.steps.consensus.decision import REFERENCE
 from actors.steps.consensus.room import RunShape
-from actors.steps.core.setup import LostStagePolicy
 from actors.transport.connections.address import check_reachable, split_address, split_optional_port
 from actors.transport.connections.proxy import check_setting
 from actors.transport.emulation.config import EmulateConfig
@@ -37,6 +36,7 @@ from sharding.config import AVERAGING_BITS, DENSE
 from sharding.plan.partition import is_within, partition, share
 from sharding.plan.presets import check_model
 from sharding.plan.steering import History
+from sharding.train_config import LostStagePolicy
 
 
 def check(config: RunConfig) -> None:

@@ -29,7 +29,6 @@ from orchestrator.config.given import (
     verbatim,
 )
 from orchestrator.config.job_files import upload_warnings
-from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.option_values import needs_quotes
 from orchestrator.config.pretrained import check_generic, with_pretrained
 from orchestrator.config.resolution import check_decided, check_filled, is_auto, resolved, resolved_early, values_by_key
@@ -42,6 +41,8 @@ from orchestrator.config.validation import typed, validated
 from orchestrator.config.written_values import written_paths
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.migrations.former_invitations import former_defaults, is_former_roster
+from orchestrator.migrations.old_settings import OldSettings
+from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.telemetry.config import wandb_defaults
 from orchestrator.telemetry.ledger.genesis import settings_hash
@@ -68,10 +69,10 @@ def load(
     `warn`, by default on standard error. A command can have its own `defaults`.
     """
     old = OldSettings()
-    sources = [old.renamed(from_file(file), f"The config file {file}") for file in config_files(path)]
-    sources += [old.renamed(from_mapping(layer), "The config") for layer in layers]
+    sources = [_renamed(old, from_file(file), f"The config file {file}") for file in config_files(path)]
+    sources += [_renamed(old, from_mapping(layer), "The config") for layer in layers]
     arguments = from_arguments(overrides)
-    sources.append(old.renamed(arguments, "The command line"))
+    sources.append(_renamed(old, arguments, "The command line"))
     names_codec = any(key.startswith("codec.") for source in sources for key in source)
 
     def compose(given: Given) -> RunConfig:
@@ -92,6 +93,17 @@ def load(
     for sentence in upload_warnings(_data_sources(config)):
         (warn or sys.stderr.write)(f"tessera: warning: {sentence}\n")
     return config
+
+
+def _renamed(old: OldSettings, given: Given, source: str) -> Given:
+    """Return the settings of one source with today's names. Raises ConfigError if two names of a setting differ."""
+    for key, value in given.items():
+        new = NEW_NAMES.get(key, key)
+        if str(given.get(new, value)) != str(value):
+            raise ConfigError(
+                f"{source} has {key}={value} and {new}={given[new]}, two names of one setting. Remove {key}."
+            )
+    return old.renamed(given)
 
 
 def _data_sources(config: RunConfig) -> list[tuple[str, str]]:
@@ -163,7 +175,7 @@ def plain_values(written: Given, keys: Collection[str]) -> Given:
     if not has_reference(wanted):
         return wanted
     old = OldSettings()
-    written = old.renamed(written, "The config")
+    written = _renamed(old, written, "The config")
     found = resolved_early(written)
     if wanted.keys() - found.keys():
         found = values_by_key(_settled([written], {}, old, _composed))
@@ -182,7 +194,7 @@ def written_settings(
 ) -> Given:
     """Return the settings that these sources of `load` name, as they are written. Raises ConfigError."""
     sources = (*map(from_file, config_files(path)), *map(from_mapping, layers), *map(from_argument, overrides))
-    return merged([OldSettings().renamed(source, "The config") for source in sources])
+    return merged([_renamed(OldSettings(), source, "The config") for source in sources])
 
 
 def paths_in_sources(

@@ -13,7 +13,7 @@ from actors.interface.shard_needs import ACCELERATOR, ShardNeeds
 from actors.interface.site import Site, awaited_founders
 from actors.interface.spec import first_steering
 from actors.limits.config import LimitsConfig
-from actors.steps.core.setup import ConsensusConfig, TrainConfig
+from actors.steps.core.setup import ConsensusConfig
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.public import PublicConfig
@@ -28,6 +28,7 @@ from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.rounds import Rounds
 from sharding.plan.steering import Steering
 from sharding.sections import Sections
+from sharding.train_config import TrainConfig
 
 SLURM = "slurm"
 """The value of `ray.address` that starts Ray on the nodes of a Slurm job."""

@@ -19,9 +19,9 @@ from actors.inference.serving.drafts import LEAST_GAIN, MODEL_ACCEPTANCE, Accept
 from actors.interface.spec import ParticipantSections
 from actors.shards.memory_fit import member_memory
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.sized_model import sized_model
 from orchestrator.planning.layouts.forecasts import HANDLING_S, RunLayout
 from orchestrator.planning.layouts.placement import stages_of
-from orchestrator.planning.layouts.stage_costs import sized_model
 from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.config import ModelConfig
 from sharding.plan.flops import forward_flops

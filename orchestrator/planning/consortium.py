@@ -18,8 +18,11 @@ from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayo
 from orchestrator.planning.layouts.search import unsplit_layout
 from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.machines.box import Box
-from orchestrator.planning.machines.participant import USUAL_TIME_SHARE as USUAL_TIME_SHARE
-from orchestrator.planning.machines.participant import PlannedParticipant, states_time_shares, time_shares
+from orchestrator.planning.machines.participant import (
+    PlannedParticipant,
+    states_time_shares,
+    time_shares,
+)
 from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.queue_gain import Switching, has_cuts, switching
 from orchestrator.planning.run_plan import RunPlan

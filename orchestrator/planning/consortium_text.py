@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orchestrator.planning.consortium import USUAL_TIME_SHARE, LabsOutlook, Queues, WholeReplicas
+from orchestrator.planning.consortium import LabsOutlook, Queues, WholeReplicas
 from orchestrator.planning.lab_alone import LabAlone
 from orchestrator.planning.lab_jobs import LabJobs
 from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.layouts.state_times import DISK_BYTES_PER_S
 from orchestrator.planning.limits import LimitKind, speed_limit
+from orchestrator.planning.machines.participant import USUAL_TIME_SHARE
 from orchestrator.planning.majority_cuts import MOST_LABS
 from orchestrator.planning.outlook_text import days_text
 from orchestrator.planning.queue_gain import JOB_HOURS, Switching, can_switch

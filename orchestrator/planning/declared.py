@@ -14,8 +14,7 @@ from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.box import Box, Degrees
 from orchestrator.planning.machines.participants_file import ParticipantEntry, SiteEntry, site_machines
-from orchestrator.planning.offers import Cut
-from orchestrator.planning.offers import DeclaredOffer as DeclaredOffer
+from orchestrator.planning.offers import Cut, DeclaredOffer
 from orchestrator.planning.run_plan import RunPlan, run_tokens
 
 UNLIMITED_BYTES = 1 << 50

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 
 from actors.interface.overrides import holder_settings
 from actors.transport.emulation.shaping import OVERHEAD
-from orchestrator.planning.disk_use import founder_disk, home_disk
-from orchestrator.planning.disk_use import state_bytes as state_bytes
+from orchestrator.planning.disk_use import founder_disk, home_disk, state_bytes
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.founders import founders_of
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts

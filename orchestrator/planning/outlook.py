@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from orchestrator.planning.break_even import paying_homes, paying_uplink
-from orchestrator.planning.gain import DaysToLoss as DaysToLoss
-from orchestrator.planning.gain import Gain, gain_over_lab
-from orchestrator.planning.gain import days_to_loss as days_to_loss
+from orchestrator.planning.gain import DaysToLoss, Gain, days_to_loss, gain_over_lab
 from orchestrator.planning.improvements import Improvement, improvements
 from orchestrator.planning.lab_alone import LabAlone, lab_alone
 from orchestrator.planning.lab_needs import ContributorNeeds, LabNeeds, contributor_needs, lab_needs

@@ -34,8 +34,7 @@ from orchestrator.planning.traffic_settings import (
 from orchestrator.planning.two_stages import two_stage_advice
 from orchestrator.planning.unsplit import Unsplit, best_single, whole_replicas
 from orchestrator.planning.worth.prices import Prices
-from orchestrator.planning.worth.reached_loss import priced, reached_loss, token_factor, with_tokens
-from orchestrator.planning.worth.reached_loss import step_tokens as step_tokens
+from orchestrator.planning.worth.reached_loss import priced, reached_loss, step_tokens, token_factor, with_tokens
 from orchestrator.telemetry.format.architecture import architecture_lines
 from sharding.codecs.formats import Direction, codec_method, message_format
 from sharding.codecs.preparation import SLOW_CALIBRATION_WIDTH

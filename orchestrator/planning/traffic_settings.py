@@ -5,11 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from itertools import product
 from typing import Any, Final
 
-from checkpoint.compat.moved import moved_name
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
 from orchestrator.planning.layouts.search import best_estimates, least_costs
@@ -33,10 +31,6 @@ FLOWING_INTERVAL = 8
 FLOWING_RATIOS = (*RATIOS, 128.0)
 FLOWING_BITS = (4, 2)
 """A new model in flowing rounds tries these, too."""
-LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
-"""(replicas, interval) -> loss above that with exact averaging, with 4 bits.
-
-Only programs of earlier releases read this. Plans use `worth/prices.py`."""
 
 MANY_MACHINES = 24
 """From this many machines on, a new model's local steps get `MANY_REPLICAS_SETTINGS`."""
@@ -254,6 +248,3 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             f"That is extrapolated from {source}."
         )
     return found
-
-
-__getattr__ = partial(moved_name, __name__)

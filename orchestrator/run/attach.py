@@ -15,7 +15,7 @@ from pathlib import Path
 import ray
 
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.cluster.connection import ClusterUnreachableError
+from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.control.run_connection import RunConnection
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import keep_local_cluster

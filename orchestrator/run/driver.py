@@ -33,7 +33,6 @@ from actors.run_events.base import RunEvent
 from actors.run_events.driver import CheckpointSkipped, LaunchedRecomputing, LaunchRepeated, StartedByJob
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
-from checkpoint.compat.moved import moved_name
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
 from orchestrator.artifacts.trustee.sealed_run import readers
@@ -46,13 +45,8 @@ from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss, resumed_open_run
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
-from orchestrator.run.cluster.connection import (
-    ClusterUnreachableError,
-    connect_driver,
-    connect_with_project,
-    disconnect,
-    is_cluster_gone,
-)
+from orchestrator.run.cluster.address import ClusterUnreachableError
+from orchestrator.run.cluster.connection import connect_driver, connect_with_project, disconnect, is_cluster_gone
 from orchestrator.run.cluster.memory_check import RecomputingNeededError, recomputing
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.elastic.restart import Restarts, resolved_again
@@ -111,8 +105,7 @@ from orchestrator.run.participants.report import (
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.run.site_ending import EXIT_CODES as EXIT_CODES
-from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
+from orchestrator.run.site_ending import EXIT_CODES, SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.slurm.cluster import SlurmCluster
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.ledger.genesis import Genesis
@@ -718,6 +711,3 @@ def _delete_files(config: RunConfig, note: Path) -> None:
         note.unlink(missing_ok=True)  # `tessera status` deletes it if the Ray cluster has ended
         if config.site.starts_all:
             delete_owner(config.run_id)
-
-
-__getattr__ = functools.partial(moved_name, __name__)

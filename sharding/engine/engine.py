@@ -46,13 +46,11 @@ from sharding.engine.device_choice import choose_device, prepare_device
 from sharding.engine.divided_update import DividedUpdate
 from sharding.engine.evaluation_weights import EvaluationWeights
 from sharding.engine.exported_part import ExportedPart
-from sharding.engine.former_members import FormerMembers
 from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
 from sharding.engine.own_state import OwnState
 from sharding.engine.parameter_hash import ParameterHash
-from sharding.engine.passes import Microbatch as Microbatch
-from sharding.engine.passes import StageInput, StagePasses
+from sharding.engine.passes import Microbatch, StageInput, StagePasses
 from sharding.engine.process_group import connect_groups, import_deepspeed, join_group
 from sharding.engine.rank_waits import wait_for_ranks
 from sharding.engine.stage_codecs import Messages, StageCodecs
@@ -71,7 +69,8 @@ from sharding.model.loading import frozen_layers
 from sharding.model.preference import PreferenceLoss
 from sharding.model.stage import Stage, build_stage
 from sharding.model.subspace import learned_box
-from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
+from sharding.optimizers.builder import build_matrix_updates, build_optimizer
+from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.stacked_muon import orthogonalized_in_bf16
 from sharding.parallel.local_ranks import (
     LocalRanks,
@@ -151,7 +150,7 @@ class LossResult:
     """Gradient of the stage's input, encoded; None where the input is token ids."""
 
 
-class StageEngine(FormerMembers):
+class StageEngine:
     """The torch side of one shard: computes passes, sums their gradients, and applies updates through DeepSpeed.
 
     A `ShardActor` makes one for its device. A step has these calls:

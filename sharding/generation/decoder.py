@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from sharding.codecs.shared_memory import on_device
 from sharding.config import ModelConfig
@@ -31,21 +30,9 @@ class CachedSequence:
     """What a stage knows of one sequence."""
 
     settings: NewSequence
-    layers: tuple[Tensor, ...] = ()
-    """Deprecated, and always empty: `CachedLayers` has the keys and values."""
     tokens: int = 0
     recent: list[int] = field(default_factory=list)
     """The ids of the tokens that its cache has."""
-
-
-@dataclass(frozen=True)
-class RowRange:
-    """Deprecated: `Span` has taken its place."""
-
-    sequence: CachedSequence
-    rows: slice
-    first: int
-    visible: Tensor | None
 
 
 def follow(sequences: dict[int, CachedSequence], batch: Batch) -> list[Span]:

@@ -28,9 +28,6 @@ from sharding.parallel.token_rows import TokenRows
 from sharding.plan.partition import StageSpec
 from sharding.pretrained.names import TOKEN_ROWS, is_adapter
 
-FEW_ROWS = 48
-"""Deprecated, and not used."""
-
 
 @dataclass(frozen=True)
 class Projection:

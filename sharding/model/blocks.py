@@ -21,7 +21,6 @@ from sharding.model.interface import NO_CONTEXT, PassContext
 from sharding.model.kernels import EAGER, Kernels, causal_attention, rms_norm
 from sharding.model.kv_cache import LayerCache, capacity_for
 from sharding.model.rotary import Scaling, rotary_tables
-from sharding.model.rotary import rotate as rotate
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear, RowParallelLinear
 from sharding.parallel.sequence import enter_layer

@@ -21,7 +21,6 @@ from sharding.model.blocks import Block, RMSNorm
 from sharding.model.generic_stage import GenericStage
 from sharding.model.head import Head
 from sharding.model.initial_values import InitialValues
-from sharding.model.initial_values import initial_value as initial_value
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
 from sharding.model.kernels import EAGER, Kernels
 from sharding.model.kv_cache import KVCache

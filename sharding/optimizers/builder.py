@@ -10,7 +10,6 @@ from torch import nn
 from sharding.config import OptimizerConfig
 from sharding.optimizers.custom import CustomOptimizer
 from sharding.optimizers.groups import is_hidden, parameter_groups, without_names
-from sharding.optimizers.groups import set_learning_rate as set_learning_rate
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.reproducible import SGD, AdamW, MomentumSGD, Muon, ReproducibleOptimizer, UpdateRule
 from sharding.optimizers.stacked_muon import replace_gradients_by_updates

@@ -18,9 +18,7 @@ from sharding.optimizers.equal_bits import InexactError
 from sharding.optimizers.modes import evaluation_mode, has_modes
 from sharding.optimizers.optimizer_state import OptimizerState
 from sharding.optimizers.packed_state import TEXT_ROOM, pack, tensor_values
-from sharding.optimizers.restore_trial import SAMPLES as SAMPLES
-from sharding.optimizers.restore_trial import TRIED_STEPS as TRIED_STEPS
-from sharding.optimizers.restore_trial import unfit_state, with_saved_attributes
+from sharding.optimizers.restore_trial import SAMPLES, TRIED_STEPS, unfit_state, with_saved_attributes
 from sharding.parts import PartError, find_part, is_custom
 from sharding.plan.optimizer_traits import UNSAVED_STATE, Run
 from sharding.plan.partition import whole_stage

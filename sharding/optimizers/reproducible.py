@@ -17,8 +17,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from sharding.optimizers.former_updates import also_without_spare, lacks_spare
-
 CHUNK = {"cpu": 1 << 15, "cuda": 1 << 22}
 """Elements that are updated at once. Larger chunks take more temporary memory and, on a CPU, leave its cache."""
 PER_THREAD = 1 << 18
@@ -96,10 +94,6 @@ def update_elements(
     All operations of a chunk work in the processor's cache, so each element passes the memory's bus once.
     """
     flat = [one.detach().view(-1) for one in (parameter, gradient, *state)]
-    if lacks_spare(type(rule).update, len(state) + len(factors)):
-        for values, unscaled, *others in chunks(*flat):
-            rule.update(values, unscaled * scale, *others, *factors)
-        return
     if not parameter.is_cpu:
         _update_chunks(rule, factors, scale, flat, CHUNK["cuda"])
         return
@@ -156,7 +150,6 @@ class SGD(UpdateRule):
     def factors(self, group: dict[str, Any], state: dict[str, Any]) -> tuple[float, ...]:
         return group["lr"], group["weight_decay"], group["momentum"]
 
-    @also_without_spare("parameter gradient lr decay _")
     def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
         lr, decay, _ = others
         if decay:
@@ -170,7 +163,6 @@ class MomentumSGD(SGD):
 
     kinds = ("momentum_buffer",)
 
-    @also_without_spare("parameter gradient buffer lr decay momentum")
     def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
         buffer, lr, decay, momentum = others
         multiply = _library(spare).multiply
@@ -194,7 +186,6 @@ class AdamW(UpdateRule):
         scale = 1.0 / math.sqrt(1.0 - beta2**step)
         return beta1, beta2, rate, scale, group["eps"], 1.0 - group["lr"] * group["weight_decay"]
 
-    @also_without_spare("parameter gradient mean square beta1 beta2 rate scale eps kept")
     def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
         mean, square, beta1, beta2, rate, scale, eps, kept = others
         library = _library(spare)
@@ -219,7 +210,6 @@ class Muon(UpdateRule):
     def factors(self, group: dict[str, Any], state: dict[str, Any]) -> tuple[float, ...]:
         return group["lr"], 1.0 - group["lr"] * group["weight_decay"]
 
-    @also_without_spare("parameter update lr kept")
     def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
         lr, kept = others
         gradient *= lr

@@ -8,7 +8,6 @@ second needs. So the gradient of a stage's input can leave before the weight gra
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -138,17 +137,6 @@ class WeightGradients:
 
     def __contains__(self, name: str) -> bool:
         return name in self._layers
-
-    @contextmanager
-    def by_autograd(self) -> Iterator[None]:
-        """Deprecated: let torch compute the weight gradients of what runs meanwhile."""
-        warnings.warn("by_autograd is deprecated.", FutureWarning, stacklevel=3)
-        records = {layer: vars(layer).pop("record", None) for layer in self._layers.values()}
-        try:
-            yield
-        finally:
-            for layer, record in records.items():
-                layer.record = record
 
     @contextmanager
     def recording(self, key: Key | None) -> Iterator[None]:

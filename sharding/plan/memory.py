@@ -81,8 +81,6 @@ FINAL_NORM_COPIES = 6
 """The last norm keeps at most this many times the bytes of its input, since it computes in fp32."""
 LOGIT_COPIES = 3
 """fp32 copies of a chunk's logits in the loss and its gradient, at most."""
-UPDATE_COPIES = {0: (3.2, 0.0), 1: (1.3, 2.6), 2: (1.3, 2.6), 3: (2.4, 0.0)}
-"""Deprecated: only programs of earlier releases read this."""
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sharding.pretrained.formats import quantization_settings as quantization_settings
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.scaled_matrices import CODES, ENDINGS, SCALES, Find, scaled_matrix
 from sharding.pretrained.stored import StoredTensor, TensorSource

@@ -29,8 +29,6 @@ from sharding.codecs.shared_memory import on_device
 from sharding.generation.batch import NOT_FINITE, Array, SamplingRule
 
 GROUP = 128
-LIKELY = 256
-"""Deprecated, and not used. It stays because a release has it."""
 LOWEST_TEMPERATURE = 1e-20
 LOWEST_SCORE = -80.0
 """The exponential of a lower score is slow on a CPU. No noise is large enough to let a token with this score win."""

@@ -43,11 +43,6 @@ OWN_SETTINGS = {
 }
 """Settings of DeepSpeed -> the setting of Tessera that decides the same."""
 
-# Deprecated: only programs of earlier releases read these.
-MIN_BUCKET_SIZE = 250_000
-MAX_BUCKET_SIZE = 500_000_000
-BUCKETS = 16
-
 
 def check_conflicts(given: Mapping[str, Any], key: str) -> None:
     """Raise ValueError that names all settings of DeepSpeed that Tessera decides, unless they are `auto`.

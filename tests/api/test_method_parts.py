@@ -8,10 +8,10 @@ import pytest
 from rich.console import Console
 
 import tessera
-from orchestrator.cli.joining import join
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.run.joining import system
+from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.tickets import Ticket
 from sharding import parts
 from sharding.codec_ends import CodecEnds
@@ -73,7 +73,7 @@ def run(package):
 
 def test_a_ticket_has_names_hashes_and_options(run, tmp_path):
     ticket = issue(run, tmp_path)
-    joined = join.joining_config(Ticket.decode(ticket.encode()), join.prepare(ticket), [])
+    joined = joining_config(Ticket.decode(ticket.encode()), prepare(ticket), [])
     assert joined.codec == run.codec and [part.kind for part in joined.custom_parts] == KINDS
     assert config_hash(dataclasses.replace(joined, data=run.data)) == config_hash(run)
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from orchestrator.cli.joining import join
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.joining import system
+from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.tickets import Ticket
 from sharding.parts import PartError, find_part, load_part
 from tessera import consent
@@ -51,7 +51,7 @@ def ticket(run: RunConfig, tmp_path: Path) -> Ticket:
 
 
 def test_a_joiner_has_the_block_of_the_run(run: RunConfig, ticket: Ticket) -> None:
-    joined = join.joining_config(Ticket.decode(ticket.encode()), join.prepare(ticket), [])
+    joined = joining_config(Ticket.decode(ticket.encode()), prepare(ticket), [])
     assert joined.model == run.model
     assert config_hash(dataclasses.replace(joined, data=run.data)) == config_hash(run)
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from checkpoint.format.seal import key_name
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.sealing.charter import machine_code
-from orchestrator.cli.club_rules import club_rules_command
+from orchestrator.cli import club_rules
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.version_results import checkpoint_of
 from orchestrator.club.people.governance import Governance
@@ -59,7 +59,9 @@ def approve(player, code, *machines):
 
 def typed(player, machine, action, **options):
     with machine.in_use():
-        club_rules_command(argparse.Namespace(action=action, club="", **options), player.world.console(machine))
+        getattr(club_rules, action)(
+            argparse.Namespace(action=action, club="", **options), player.world.console(machine)
+        )
 
 
 def opened_by(machine, number=1):

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from actors.steps.core.setup import ScheduleName
 from orchestrator.telemetry.profile.bottleneck import Limit
 from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline
 from orchestrator.testing.network import Quality
 from orchestrator.testing.runtime.home import Home
 from orchestrator.testing.runtime.numpy_model import base_spec
 from orchestrator.testing.runtime.world import RuntimeWorld
+from sharding.train_config import ScheduleName
 from tests.integration.helpers import committed, of_stage
 
 STEPS = 6

@@ -11,7 +11,6 @@ import torch
 
 from actors.interface.counted_tokens import StepSamples
 from actors.shards.shard import Shard
-from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
@@ -21,6 +20,7 @@ from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.stage import whole_model
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 from tests.integration.helpers import committed
 from tests.sharding.support.engines import build_engine, one_rank  # noqa: F401 (a fixture)
 

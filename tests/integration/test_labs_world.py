@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.view_change import returning_stages
-from orchestrator.cli.club_rules import exchange_mail, send_mail
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.formats import approval
 from orchestrator.club.people.governance import Governance
+from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.telemetry.incidents.waiting import awaited_members
 from orchestrator.testing.trace import Violation
 from tests.worlds.life.labs import jobs

@@ -17,7 +17,7 @@ from actors.participant import process
 from actors.participant.process import ParticipantProcess
 from actors.transport.connections.sockets import address_of, connect
 from actors.transport.security.identity import Owner
-from orchestrator.cli.joining.hosted_join import asked_to_dial_back
+from orchestrator.club.guest import asked_to_dial_back
 from tests.integration.test_large_mesh import until
 from tests.integration.test_listen_in_lan import SPEC, listening
 from tests.integration.test_participant_process import quick  # noqa: F401

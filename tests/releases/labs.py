@@ -12,7 +12,6 @@ import pytest
 from rich.console import Console
 
 from actors.interface.spec import ParticipantSpec
-from orchestrator.cli.joining.join import is_renewed, prepare
 from orchestrator.club.guest import GuestCommand
 from orchestrator.club.host import HostCommand, HostOptions, training_of
 from orchestrator.club.host_config import host_config, remembered_for
@@ -20,6 +19,7 @@ from orchestrator.club.log.head import current_notice
 from orchestrator.club.remembered import remembered_join
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.joining.background import Waiting
+from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.participants.invitations import invited_specs, read_invitation
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_config

@@ -10,7 +10,6 @@ import yaml
 from orchestrator.cli.main import main
 from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.loading import as_dict, load
-from orchestrator.config.old_settings import renamed_arguments
 from orchestrator.config.run_config import ConfigError
 from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 from orchestrator.run.participants.run_settings import flat
@@ -54,7 +53,6 @@ def test_the_command_line_overrides_the_file_under_either_name(tmp_path: Path) -
     assert load(None, ["train.sequence=64", "train.seq_len=64"]).train.seq_len == 64
     with pytest.raises(ConfigError, match=r"^The command line has train.sequence=8 and train.seq_len=64, two names of"):
         load(None, ["train.sequence=8", "train.seq_len=64"])
-    assert renamed_arguments(["model.width=64", "train.steps=2"])[0] == ["model.hidden_size=64", "train.steps=2"]
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,6 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.continued_config import load_for
-from orchestrator.cli.joining.join import joining_config, prepare
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_dict, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
@@ -37,6 +36,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.versions import VERSION
 from orchestrator.migrations.setting_names import RETIRED
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.run_settings import flat

@@ -7,7 +7,6 @@ from functools import cache
 
 import pytest
 
-from checkpoint.compat.moved import MODULES, NAMES
 from tests.shape.modules import Module, component_graph, cycles, file_graph, folder_graph, load
 
 NETWORK = {"ray", "asyncio", "socket"}
@@ -50,7 +49,7 @@ def test_packages_import_only_what_they_may(package: str) -> None:
     found = inside(package)
     assert found
     for module in found:
-        imports = module.imports(top_level=module.name == "sharding.compat")  # it reads the one table of former names
+        imports = module.imports()
         assert not {name.split(".")[0] for name in imports} & FORBIDDEN[package], module.name
 
 
@@ -80,12 +79,6 @@ def test_subfolders_hide_no_import_cycle_between_components() -> None:
     } <= graph["orchestrator.run"]
     assert "orchestrator.telemetry.ledger" in graph["orchestrator.telemetry"]
     assert cycles(graph) == []
-
-
-def test_the_product_imports_nothing_by_a_former_name() -> None:
-    """Such an import would warn the user, and the rules above would not see it."""
-    for module in modules().values():
-        assert not set(module.imports()) & {*MODULES, *NAMES}, module.name
 
 
 def test_a_mesh_actor_does_not_import_torch() -> None:

@@ -12,7 +12,6 @@ NAMES = {*INNER, *OUTER}
 OWN_FILES = {
     "sharding.plan.optimizer_traits",
     "sharding.optimizers.builder",
-    "orchestrator.planning.compat.loss_table",  # an earlier release's tables, which no plan reads
 }
 CLASS = re.compile(r"\b(AdamW|(Momentum)?SGD|Muon|ReproducibleOptimizer|\w*Nesterov\w*)\b")
 WORDS = re.compile("|".join([*NAMES, "optimizer"]), re.IGNORECASE)

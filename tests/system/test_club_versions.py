@@ -20,7 +20,8 @@ from orchestrator.club.member_page.page import PORT_FILE
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.versions.version_data import empty_data_folder, with_club_validation
 from orchestrator.config.loading import load
-from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.data.samples.microbatches import FirstSample
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.migrations.stored_settings import omitted
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.run.reference.training import train_whole_model

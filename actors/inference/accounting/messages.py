@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from typing import ClassVar
 
 from actors.inference.accounting.key_list import KeyList
 from actors.interface.tallies import Tally
 from actors.steps.schema.message import Channel
-from checkpoint.compat.moved import moved_name
 
 
 class AccountingMessage:
@@ -62,6 +60,3 @@ class VocabularyOffer(AccountingMessage):
     digest: bytes
     size: int
     """0 if the sender has none."""
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -12,7 +12,6 @@ from pathlib import Path
 from actors.keeping.folder_tree import FolderTree
 from actors.keeping.listing import HANDED_OVER, MAX_FILE_BYTES, Blob, Files, Kind, Place, Snapshot, place_of
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
-from checkpoint.compat.moved import deprecated
 from checkpoint.format.errors import StoreError
 from checkpoint.format.hashing import block_digests
 from checkpoint.format.manifest import Manifest, parse_manifest
@@ -46,11 +45,6 @@ class Spared:
     def continues(self, id: CheckpointId) -> bool:
         """Whether a checkpoint is the run's own, or one that has led to its beginning."""
         return id.timeline >= self.first_timeline or (self.resumed is not None and id <= self.resumed)
-
-
-def _newest(by_position: CheckpointId | None, newest: CheckpointId | None = None) -> CheckpointId | None:
-    """Return the argument that version 0.5.0 called `newest`, and whose position `spared` has now."""
-    return newest if by_position is None else by_position
 
 
 class KeptFolder:
@@ -321,41 +315,16 @@ class KeptFolder:
         """Return the checkpoints that have all their small files here and have not diverged, the newest first."""
         return [one.id for one in catalog(self.store) if one.state is CheckpointState.GOOD]
 
-    def tidy(
-        self,
-        policy: RetentionPolicy,
-        spared: Spared | CheckpointId | None = None,
-        live: Collection[CheckpointId] = (),
-        **released: CheckpointId | None,
-    ) -> None:
-        """Delete the replaced checkpoints that the policy does not keep.
-
-        The form of version 0.5.0, `tidy(policy, newest, live)`, is deprecated. It also deletes abandoned checkpoints.
-        """
-        if not isinstance(spared, Spared):
-            deprecated("KeptFolder.tidy(policy, newest, live)")
-            newest = _newest(spared, **released)
-            self.drop_attempts(Spared(None, live), ())
-            spared = Spared(newest if newest in self.good() else None, live)
+    def tidy(self, policy: RetentionPolicy, spared: Spared) -> None:
+        """Delete the replaced checkpoints that the policy does not keep."""
         if replaced := self.replaced(spared):
             for id in replaced:
                 if not self.store.exists(id.manifest):
                     self.store.delete_folder(id.folder)
             clean_up(self.store, policy, time.time(), busy=set(checkpoint_ids(self.store)) - replaced)
 
-    def drop_data(
-        self,
-        spared: Spared | CheckpointId | None = None,
-        live: Collection[CheckpointId] = (),
-        **released: CheckpointId | None,
-    ) -> None:
-        """Delete the data files of all replaced checkpoints, but for the last one before the run has diverged.
-
-        The form of version 0.5.0, `drop_data(newest, live)`, is deprecated.
-        """
-        if not isinstance(spared, Spared):
-            deprecated("KeptFolder.drop_data(newest, live)")
-            spared = Spared(_newest(spared, **released), live)
+    def drop_data(self, spared: Spared) -> None:
+        """Delete the data files of all replaced checkpoints, but for the last one before the run has diverged."""
         replaced = self.replaced(spared)
         if replaced and spared.whole is not None:
             replaced -= set([id for id in self.good() if id <= spared.whole][:1])

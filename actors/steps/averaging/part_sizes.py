@@ -17,10 +17,8 @@ from dataclasses import replace
 
 from actors.run_events.checks import PartRefused
 from actors.steps.averaging.messages import PartSize
-from actors.steps.consensus.proof import Work
-from actors.steps.core.arrays import Float32, sum_of_squares
+from actors.steps.consensus.receipts import Work
 from actors.steps.core.step_state import StepContext
-from checkpoint.compat.moved import deprecated
 
 # A part may be as large as all others together: but always this many times the largest, and never more than that.
 # Honest parts of a few microbatches are twice the largest in one step of twenty, and each refusal costs a step.
@@ -179,11 +177,6 @@ class PartSizes:
         if peer in self._parts and (peer, is_sum, chunk) not in self._chunks:
             self._chunks.add((peer, is_sum, chunk))
             self._measured[peer, is_sum] += squares
-
-    def measure(self, peer: str, chunk: int, values: Float32, *, is_sum: bool) -> None:
-        """Deprecated: see `add_slice`."""
-        deprecated("PartSizes.measure")
-        self.add_slice(peer, chunk, sum_of_squares(values), is_sum=is_sum)
 
     def overflows(self, peer: str) -> bool:
         """Whether a replica of a grid has sent more than all parts of the stage can add up to.

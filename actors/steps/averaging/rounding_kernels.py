@@ -18,7 +18,6 @@ from actors.steps.averaging import lanes
 from actors.steps.averaging.lanes import LANES
 from actors.steps.core.arrays import Float32
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
-from sharding.compiled_loops import Kernel as Kernel
 from sharding.compiled_loops import compiled
 
 TILE = 64

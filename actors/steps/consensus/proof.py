@@ -17,8 +17,7 @@ from typing import Protocol
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision, Equivocation, SignedProposal
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.steps.consensus.receipts import Work as Work
-from actors.steps.consensus.receipts import expected_work
+from actors.steps.consensus.receipts import Work, expected_work
 from actors.steps.schema.digest import digest
 from actors.steps.schema.signed_sum import SignedSum
 from actors.steps.schema.size import size_of

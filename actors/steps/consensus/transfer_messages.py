@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 from actors.steps.schema.message import Message
-from checkpoint.compat.moved import moved_name
 
 
 @dataclass(frozen=True)
@@ -26,6 +24,3 @@ class DetailsAnswer(Message):
 
     slot: int
     packed: bytes
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -24,9 +24,7 @@ from sharding.plan.layer_shares import LayerShares
 from sharding.plan.rounds import Rounds
 from sharding.plan.steering import Change, Steering
 from sharding.sections import Alias, Sections, accepts_aliases
-from sharding.train_config import LostStagePolicy as LostStagePolicy
-from sharding.train_config import ScheduleName as ScheduleName
-from sharding.train_config import TrainConfig as TrainConfig
+from sharding.train_config import LostStagePolicy, ScheduleName, TrainConfig
 
 
 @dataclass(frozen=True)

@@ -41,7 +41,6 @@ from actors.steps.core.spikes import LossHistory
 from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.schema.bitmap import has_bit
 from actors.steps.schema.packed_work import PACKING_LEVEL
-from checkpoint.compat.renamed_field import renamed_field
 from checkpoint.format.best_step import BestStep
 
 T = TypeVar("T")
@@ -323,8 +322,6 @@ class StepContext:
     """What members have cost the run, and who is suspended for it."""
     claims: ClaimMemory = field(default_factory=ClaimMemory, kw_only=True)
     """What this participant has measured of contributors as their leader. Written by `claims/`."""
-    suspended: set[str] = renamed_field("StepContext.suspended", "faults.excluded_from_round")  # noqa: RUF009
-    unreliable: set[str] = renamed_field("StepContext.unreliable", "faults.unreliable")  # noqa: RUF009
     offloads: Offloads = field(default_factory=Offloads, kw_only=True)
     history: History = field(default=lambda slot: ())
     is_owners: Callable[[bytes, bytes], bool] = field(default=lambda body, signature: False)

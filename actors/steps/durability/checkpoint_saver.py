@@ -22,7 +22,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterable
-from functools import partial
 
 from actors.run_events.checkpoints import (
     CheckpointDelayed,
@@ -52,7 +51,6 @@ from actors.steps.durability.messages import (
     Validated,
 )
 from actors.steps.durability.part_writing import PartWriting
-from checkpoint.compat.moved import deprecated, moved_name
 
 REPEAT_TIMEOUTS = 3.0
 """In a club, progress is reported again after this many minimum timeouts, in case a message was lost."""
@@ -133,11 +131,6 @@ class CheckpointSaver(Part):
         if self._context.setup.members_return and self._context.setup.checkpoint_interval:
             self._lists_again = True
             self._context.out.append(effects.ListCheckpoints())
-
-    def shards_ready(self, event: events.ShardsReady) -> None:
-        """Deprecated: see `shards_built`."""
-        deprecated("CheckpointSaver.shards_ready")
-        self.shards_built()
 
     def peer_forgotten(self, peer: str) -> None:
         """It writes no checkpoints any more."""
@@ -596,6 +589,3 @@ class CheckpointSaver(Part):
 
 def _in_order(receipts: dict[int, bytes]) -> tuple[bytes, ...]:
     return tuple(receipts[number] for number in sorted(receipts))
-
-
-__getattr__ = partial(moved_name, __name__)

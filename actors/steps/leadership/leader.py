@@ -95,11 +95,6 @@ class Leader(Part):
         return tuple(part for kind in self._kinds.all for part in kind.lasting_parts)
 
     @property
-    def flow(self) -> Part:
-        """What flowing rounds keep. It is here only for programs that were written against a release."""
-        return self._kinds.flowing.memory
-
-    @property
     def phase(self) -> LeaderPhase:
         """What this leader waits for."""
         return self._phase.name

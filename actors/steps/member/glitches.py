@@ -7,14 +7,11 @@ receives such a value drops only the microbatch, and the strike goes to the send
 from __future__ import annotations
 
 from collections import Counter
-from functools import partial
 from itertools import count
 
 from actors.run_events.planning import InputRefused, MemberGlitched
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.core.fault_kinds import MAX_STRIKES as MAX_STRIKES
-from actors.steps.core.fault_kinds import Fault
-from actors.steps.core.fault_record import REMEMBERED_ROUNDS as REMEMBERED_ROUNDS
+from actors.steps.core.fault_kinds import MAX_STRIKES, Fault
 from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
@@ -25,7 +22,6 @@ from actors.steps.leadership.leader import Leader
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.messages import Glitched, NotFiniteReceived
 from actors.steps.rounds.replica_round import ReplicaRound
-from checkpoint.compat.moved import moved_name
 
 MAX_TRIES = 30
 """The strikes in one round after which a member is given up that the round keeps needing, as for its corpus."""
@@ -230,6 +226,3 @@ class Glitches(Part):
             f"the values of stage {stage} are repeatedly not finite at {context.names(peers)}; "
             "lower optimizer.lr if the loss has risen, and otherwise check the hardware"
         )
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from actors.steps.core.setup import ScheduleName, TrainConfig
 from actors.steps.core.shard_jobs import JobKind
+from sharding.train_config import ScheduleName, TrainConfig
 
 NO_LIMIT: Final = 1 << 30
 MAX_RUNNING: Final = 2

@@ -13,7 +13,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
+from actors.steps.consensus.room import MAX_PROFILES
 from actors.steps.core.arrays import same_squares
 from actors.steps.core.best_rules import best_of_record
 from actors.steps.core.founders import founders_among

@@ -15,7 +15,8 @@ from actors.steps.averaging.grid import Grid
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.consensus.proof import DecisionProofs, Work
+from actors.steps.consensus.proof import DecisionProofs
+from actors.steps.consensus.receipts import Work
 from actors.steps.core.arrays import average_digest, same_squares
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.digest import digest

@@ -16,7 +16,6 @@ from itertools import accumulate, pairwise
 from actors.steps.consensus.committed_view import Route
 from actors.steps.routing.connected_workers import connected
 from actors.steps.routing.route_choice import RouteChoice
-from actors.steps.schema.packed_work import GOLDEN as GOLDEN
 from actors.steps.schema.packed_work import lane_stride
 
 LANE_WIDTH = 2

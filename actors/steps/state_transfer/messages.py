@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from functools import partial
 
 from actors.steps.core.arrays import average_digest
 from actors.steps.schema.message import ADDED, Channel, Message
-from checkpoint.compat.moved import moved_name
 
 
 class TransferKind(StrEnum):
@@ -148,6 +146,3 @@ class WeightsUnavailable(Message):
 def transfer_kind(message: object) -> TransferKind | None:
     """Return what a request for a chunk, or its answer, is about; None for any other message."""
     return message.part if isinstance(message, ChunkRequest | StateChunk | ChunkPage) else None
-
-
-__getattr__ = partial(moved_name, __name__)

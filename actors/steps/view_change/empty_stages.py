@@ -9,7 +9,6 @@ from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.core.founders import is_trusted_source
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.stage_assignment import pending
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store
@@ -17,6 +16,7 @@ from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.absent_holders import patience_s, stage_founders
 from actors.steps.view_change.rebalance import may_serve
 from actors.steps.view_change.rollback import lost_stages
+from sharding.train_config import LostStagePolicy
 
 
 class EmptyStages(Part):

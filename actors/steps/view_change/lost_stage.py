@@ -10,13 +10,13 @@ from actors.run_events.planning import RollbackProposed
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.core.effects import ListCheckpoints
 from actors.steps.core.founders import founders_among
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import others_have_store
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.absent_holders import patience_s
 from actors.steps.view_change.admission_queue import AdmissionQueue
 from actors.steps.view_change.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
+from sharding.train_config import LostStagePolicy
 
 FETCH_TIMEOUTS = 10
 FETCH_BYTES_PER_S = 4e6

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.leader_messages import AWAITED_LEVEL, LabsAwaited
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.absent_labs import awaited_disks, awaited_for_checkpoint, lab_names
 from actors.steps.view_change.admission_queue import AdmissionQueue
 from actors.steps.view_change.lost_stage import LostStageWatch
 from actors.steps.view_change.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
+from sharding.train_config import LostStagePolicy
 
 
 class ReturningStages(LostStageWatch):

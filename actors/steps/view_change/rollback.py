@@ -19,7 +19,6 @@ from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.steps.core.best_rules import best_after_rollback
 from actors.steps.core.founders import founders_among, is_contributor, is_overdue_source, is_trusted_source
 from actors.steps.core.named_manifests import known_manifests, manifests_to_name
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.steering_rules import changes_at
 from actors.steps.core.step_state import StepContext
@@ -27,6 +26,7 @@ from actors.steps.core.store_access import without_store
 from actors.steps.core.voter_choice import new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
+from sharding.train_config import LostStagePolicy
 
 LIAR_INTERVALS = 10
 """If voters may lie, rollbacks within this many snapshot intervals count as attempts in the same dispute. Otherwise a

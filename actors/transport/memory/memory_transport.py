@@ -20,7 +20,6 @@ from actors.transport.wire.frame import MAX_PAYLOAD, Frame, build
 from actors.transport.wire.parser import FrameParser
 from actors.transport.wire.schema import Lane, MessageRegistry
 from actors.transport.wire.values import Array, LinkInfo, LinkState, Peer, SentBytes, TensorSpec
-from checkpoint.compat.moved import deprecated
 
 DIAL_S = 2.0
 """A dial to a machine that does not answer ends after this."""
@@ -350,16 +349,6 @@ class MemoryTransport:
     def refused(self) -> dict[str, int]:
         """Reason -> number of refusals."""
         return self.refusals.counts
-
-    def linked(self, peer_id: str) -> None:
-        """Deprecated: `gossip.add`."""
-        deprecated("MemoryTransport.linked")
-        self.gossip.add(peer_id)
-
-    def gossip_broken(self, peer_id: str) -> None:
-        """Deprecated: `gossip.broken`."""
-        deprecated("MemoryTransport.gossip_broken")
-        self.gossip.broken(peer_id)
 
     async def listen(self, host: str, port: int) -> str:
         """Register with the hub; host and port are ignored."""

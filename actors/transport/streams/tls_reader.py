@@ -6,8 +6,6 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-from checkpoint.compat.moved import deprecated
-
 
 class RecordReader:
     """Reads a blocking connection. Only one thread may use a reader and its connection."""
@@ -33,8 +31,3 @@ class RecordReader:
 def reader_for(sock: ssl.SSLSocket) -> RecordReader:
     """Return the reader for a blocking connection whose handshake is done."""
     return RecordReader(sock)
-
-
-def openssl() -> None:
-    """Deprecated: return None, since OpenSSL is only called through `ssl`."""
-    deprecated("openssl")

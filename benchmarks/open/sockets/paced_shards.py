@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import numpy as np
 
@@ -139,10 +139,6 @@ class PacedShards:
     def _hash(self, commit: int) -> str:
         """It proves nothing. The protocol itself compares the hashes of the averages."""
         return f"{self._spec.stage.index:016x}{commit:016x}"
-
-    async def inventory(self) -> list[Any]:
-        """They hold nothing."""
-        return []
 
     def slow_down(self, factor: float, seconds: float) -> None:
         """No faults are injected here."""

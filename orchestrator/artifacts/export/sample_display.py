@@ -12,7 +12,7 @@ from rich.text import Text
 
 from actors.interface.counted_tokens import plain_ids
 from orchestrator.artifacts.export.text_stream import without_control_codes
-from orchestrator.data.samples.source import CorpusTokens, MixedTokens
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.id_store import Tokens
 

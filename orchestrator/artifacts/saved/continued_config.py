@@ -30,7 +30,6 @@ from orchestrator.config.inherited import (
     without_outdated,
 )
 from orchestrator.config.loading import command_defaults, load, plain_values, written_settings
-from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import CHANGEABLE
 from orchestrator.config.resolution import resolved_early
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -39,6 +38,7 @@ from orchestrator.config.started_model import CHOSEN
 from orchestrator.config.validation import typed
 from orchestrator.config.written_values import written_paths
 from orchestrator.environment.output.shareable import shareable
+from orchestrator.migrations.old_settings import OldSettings
 from orchestrator.migrations.stored_settings import omitted
 
 OF_THE_TRAINING = ("model.", "optimizer.", "train.", "codec.", "averaging.", "data.")

@@ -7,7 +7,8 @@ import os
 from pathlib import Path
 
 from checkpoint.storage.atomic_file import atomic_write
-from checkpoint.storage.user_folders import UnusableFolderError, user_folder
+from checkpoint.storage.user_folders import user_folder
+from checkpoint.storage.written_paths import UnusableFolderError
 from orchestrator.data.digest import digest
 from sharding.config import ModelConfig
 from sharding.pretrained.hub import is_folder

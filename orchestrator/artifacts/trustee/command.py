@@ -34,12 +34,6 @@ from orchestrator.environment.output.standard_streams import can_ask
 Say = Callable[[str], None]
 
 
-def trustee_command(options: argparse.Namespace, console: Console) -> int:
-    """Run the action that `options.action` names, for programs of earlier releases. Raises ValueError, OSError."""
-    handlers = {"key": key_command, "ask": ask_command, "run": run_command}
-    return handlers.get(options.action, approve_command)(options, console)
-
-
 def plain_printer(console: Console) -> Say:
     """Return a function that prints a line without markup and control characters. Names in a store are anybody's."""
 
@@ -160,7 +154,7 @@ def _run(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Cons
             raise TrusteeError(f"--owner {text[:24]}... {error}. `tessera trustee key owner` prints it.") from None
     if not 0 <= options.max_share <= 1:
         raise TrusteeError("--max-share has to be from 0 to 1.")
-    least = getattr(options, "min_threshold", 0)  # programs of earlier releases make their own options
+    least = options.min_threshold
     if least < 0:
         raise TrusteeError("--min-threshold has to be a number of trustees.")
     if options.allow_changes and not least:

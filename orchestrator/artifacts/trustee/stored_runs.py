@@ -30,7 +30,8 @@ from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
-from checkpoint.storage.user_folders import UnusableFolderError, checked_name
+from checkpoint.storage.user_folders import checked_name
+from checkpoint.storage.written_paths import UnusableFolderError
 from orchestrator.artifacts.verification.proven_run import Checker, DecisionChain
 from orchestrator.telemetry.ledger.genesis import Genesis, fingerprint
 from sharding.config import LayoutConfig, ModelConfig

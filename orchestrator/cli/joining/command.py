@@ -7,18 +7,17 @@ import contextlib
 import json
 import os
 import re
-from functools import partial
 
 from rich.console import Console
 
 from actors.participant.storage.state_dir import joined_folders
-from checkpoint.compat.moved import moved_name
-from orchestrator.cli.joining.join import How, is_renewed, join_run
+from orchestrator.cli.joining.join import How, join_run
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.suggestions import quoted
 from orchestrator.open_run.admission.line import PublicLine, is_public_line
 from orchestrator.run.doctor.command import warn_of_unused_proxies
 from orchestrator.run.joining.background import STARTED_AGAIN
+from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.joining.ticket_file import TICKET_FILE, read_ticket, without_secret
 from orchestrator.run.local.join_lock import TakenElsewhereError
 from orchestrator.run.participants.tickets import Ticket, is_ticket
@@ -108,6 +107,3 @@ def _join(options: argparse.Namespace, console: Console) -> int:
         continues = getattr(options, "continues", False)
         return join_hosted(ticket, settings, how, public, console, options.allow_block, continues=continues)
     return join_run(text, settings, how, public, console, options.allow_block)
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from rich.console import Console
 
 from actors.transport.connections.proxy import use_proxy
-from checkpoint.compat.moved import moved_name
 from orchestrator.cli.joining.join import How
 from orchestrator.open_run.admission.client import DoorClient, exchange_over_tcp
 from orchestrator.open_run.admission.line import PublicLine
@@ -95,6 +93,3 @@ def contribute(
     finally:
         end_cards()
     return start_in_background(line.run_id, folder.name, console) if how is How.BACKGROUND else code
-
-
-__getattr__ = partial(moved_name, __name__)

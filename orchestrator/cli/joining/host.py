@@ -17,7 +17,6 @@ from orchestrator.club import runner
 from orchestrator.club.founding.taking_over import take_over_cuts
 from orchestrator.club.host import HostOptions, training_of
 from orchestrator.club.host_config import host_config, other_clubs, remembered_for, settings_in, taken_over_id
-from orchestrator.club.runner import OF_A_MACHINE as OF_A_MACHINE
 from orchestrator.club.succession import inherited_club, take_over
 from orchestrator.club.system import CommandSystem
 from orchestrator.config.loading import as_settings, as_yaml

@@ -7,22 +7,15 @@ from collections.abc import Sequence
 
 from rich.console import Console
 
-from checkpoint.compat.moved import warn
 from orchestrator.cli.joining.join import How
 from orchestrator.club import runner
 from orchestrator.club.backup import remember_command
-from orchestrator.club.folder.stored_state import FINISHED as FINISHED
-from orchestrator.club.guest import ASK_S as ASK_S
-from orchestrator.club.guest import GuestCommand
-from orchestrator.club.guest import asked_to_dial_back as asked_to_dial_back
-from orchestrator.club.life.guest_life import UNFINISHED_S as UNFINISHED_S
 from orchestrator.club.system import CommandSystem
-from orchestrator.run.joining.background import Waiting, service_unit, start_in_background
+from orchestrator.run.joining.background import service_unit, start_in_background
 from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.tickets import Ticket
 from tessera.club_system import ThisMachine
-from tessera.consent import check_parts
 
 
 def join_hosted(
@@ -49,23 +42,3 @@ def join_hosted(
         system.check_machine(config, console, is_guest=True)
         remember_command(folder, ["join", ticket.encode(), *settings])
     return start_in_background(ticket.run_id, ticket.name, console)
-
-
-class HostedJoin(GuestCommand):
-    """The former name of `GuestCommand`, with its former arguments."""
-
-    def __init__(self, ticket: Ticket, settings: Sequence[str], block: str, waiting: Waiting, console: Console) -> None:
-        warn(f"{__name__}.HostedJoin", f"{GuestCommand.__module__}.GuestCommand")
-        self.block = block
-        super().__init__(
-            ticket,
-            settings,
-            waiting,
-            console,
-            check_block=lambda one: check_parts(one.custom_parts, waiting.folder, block, console),
-        )
-
-    def take_part(self, command_line: str) -> int:
-        """Work until this machine goes away, and return the exit code. The caller has locked the folder."""
-        system = ThisMachine(command_line)
-        return runner.take_part_in_locked("join", self.waiting, self._own, lambda waiting: self, system)

@@ -8,23 +8,15 @@ from enum import StrEnum
 
 from rich.console import Console
 
+from actors.participant.storage.state_dir import joined_folder
 from orchestrator.run.joining.background import (
     Waiting,
     service_unit,
     start_in_background,
 )
 from orchestrator.run.joining.runner import join_checked
-from orchestrator.run.joining.ticket_config import REPORTS as REPORTS
-from orchestrator.run.joining.ticket_config import WHAT_IS_SENT as WHAT_IS_SENT
-from orchestrator.run.joining.ticket_config import advertised as advertised
-from orchestrator.run.joining.ticket_config import greeter as greeter
-from orchestrator.run.joining.ticket_config import is_renewed as is_renewed
-from orchestrator.run.joining.ticket_config import joining_config as joining_config
-from orchestrator.run.joining.ticket_config import known_addresses as known_addresses
-from orchestrator.run.joining.ticket_config import prepare as prepare
-from orchestrator.run.joining.ticket_config import with_corpus_if_there as with_corpus_if_there
+from orchestrator.run.joining.ticket_config import is_renewed, joining_config, prepare
 from orchestrator.run.joining.ticket_holder import TicketHolder
-from orchestrator.run.local.join_lock import joined_folder
 from orchestrator.run.participants.tickets import Ticket
 from tessera.process_system import ProcessSystem
 

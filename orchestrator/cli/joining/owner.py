@@ -20,6 +20,7 @@ from actors.participant.storage.state_dir import DOOR
 from actors.steps.consensus.contributors import public_name
 from actors.transport.security.vouchers import Delegate
 from actors.transport.wire.errors import IdentityError
+from checkpoint.storage.file_lock import is_locked
 from checkpoint.storage.user_folders import absolute_path, checked_name
 from orchestrator.club.folder.host_record import Training
 from orchestrator.config.job_files import check_outside_job
@@ -28,7 +29,6 @@ from orchestrator.environment.output.plain_names import visible
 from orchestrator.open_run.admission.door import folded
 from orchestrator.open_run.admission.files import DoorFiles
 from orchestrator.run.control.run_connection import connect, load_owner
-from orchestrator.run.local.run_claim import is_locked
 
 _TICKET_REMARK = "To let its owner join again, print another ticket."
 CONFIRM_S = 30.0

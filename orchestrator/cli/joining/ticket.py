@@ -21,7 +21,7 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.artifacts.trustee.sealed_run import readers
 from orchestrator.club.folder.host_record import Training, checked_person, free_name, hosted_here, person_group
-from orchestrator.club.guest import HOSTED as HOSTED
+from orchestrator.club.guest import HOSTED
 from orchestrator.club.succession import is_succeeded
 from orchestrator.club.tickets import hosted_ticket
 from orchestrator.config.run_config import ConfigError

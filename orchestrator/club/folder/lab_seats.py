@@ -15,9 +15,9 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.formats.labs import AUTOMATIC, LabsPlan, SeatPlan
 from orchestrator.club.formats.notice import Notice
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.planning.declared import DeclaredOffer, gain_lines
+from orchestrator.planning.declared import gain_lines
 from orchestrator.planning.machines.box import DEGREES, Box, Degrees
-from orchestrator.planning.offers import Cut, Offer, are_labs
+from orchestrator.planning.offers import Cut, DeclaredOffer, Offer, are_labs
 from orchestrator.run.local.join_lock import running_join, why_waiting
 from orchestrator.run.slurm.idle_watch import IdleState
 from sharding.plan.tensor_split import check_tensor_parallel

@@ -10,6 +10,7 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.participant_folder import LOCK, noted_stage_bytes
 from actors.steps.member.going_away import SNAPSHOT_BYTES_PER_S
 from checkpoint.sealing.charter import Charter
+from checkpoint.storage.file_lock import is_locked
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE, trustee_names, who_can_open
 from orchestrator.club.folder.stored_state import RESTORED, last_members
 from orchestrator.club.formats.charters import trustee_name, with_charter
@@ -18,7 +19,6 @@ from orchestrator.club.formats.versions import Version, is_worse, loss_before, v
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.joining.clock import CLOCK, Clock
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.run.local.run_claim import is_locked
 from orchestrator.telemetry.incidents.incident import names
 from sharding.plan.layer_shares import LayerShares
 

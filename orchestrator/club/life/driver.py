@@ -7,10 +7,8 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from functools import partial
 from typing import Protocol
 
-from checkpoint.compat.moved import moved_name
 from orchestrator.club.life.events import Effect, Event
 from orchestrator.run.joining.clock import repeating
 
@@ -62,6 +60,3 @@ class LifeDriver:
                 self.tell(event)
 
         return repeat(watch, TICK_S, "notices")
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -8,14 +8,12 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from http import HTTPStatus
 from typing import Any, Literal
 
 import aiohttp
 from pydantic import BaseModel, Field
 
-from checkpoint.compat.moved import moved_name
 from orchestrator.club.member_page.conversations import Answer
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.long_chats import LEFT_OUT_HEADER, SHORTEN_HEADER
@@ -162,6 +160,3 @@ def _checked(values: dict[str, Any], status: int) -> dict[str, Any]:
         return values
     is_away = error["code"] in ("stage_missing", "model_unavailable")  # within a stream, the status is that of success
     raise ApiError(error["message"], error["code"], status=HTTPStatus.SERVICE_UNAVAILABLE if is_away else status)
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -9,7 +9,6 @@ import time
 from collections.abc import AsyncGenerator
 from typing import Any
 
-from orchestrator.club.member_page.answering import ClubModel, GatewayAccess, Question, write_answer
 from orchestrator.club.member_page.conversations import Answer
 from orchestrator.club.member_page.rendering import rendered
 from orchestrator.inference.gateway.long_chats import left_out_note
@@ -79,20 +78,6 @@ async def answer_lines(answer: Answer, writing: asyncio.Task[None]) -> AsyncGene
             yield _line(change)
         await asyncio.wait([writing], timeout=pause_s)
     yield _line(shown(answer, await asyncio.to_thread(rendered, answer.text)) | {"done": True})
-
-
-async def answer_states(gateway: GatewayAccess, question: Question) -> AsyncGenerator[dict[str, Any], None]:
-    """Yield the whole answer so far, again and again, for programs of 0.6.0. The last state has `done`."""
-    answer = Answer(state="waiting")
-    writing = asyncio.create_task(write_answer(ClubModel(lambda: gateway, str), question, answer, wait_s=0))
-    try:
-        while (await asyncio.wait([writing], timeout=SHOW_S))[1]:
-            yield shown(answer, rendered(answer.text)) | {"done": False}
-        await writing  # raises what it has not expected
-        yield shown(answer, rendered(answer.text)) | {"done": True}
-    finally:
-        writing.cancel()
-        await asyncio.wait([writing])
 
 
 def _line(values: dict[str, Any]) -> bytes:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import TypeVar
@@ -17,11 +16,9 @@ from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context, peer_id_of
 from actors.transport.tunnel.client import exchange_letters
 from actors.transport.wire.errors import WireError
-from checkpoint.compat.moved import deprecated
 from checkpoint.sealing.charter import Charter
 from orchestrator.club.formats.notice import Correction, Notice
-from orchestrator.club.life.events import Answer as Answer
-from orchestrator.club.life.guest_life import WATCH_S as WATCH_S
+from orchestrator.club.life.events import Answer
 from orchestrator.club.network.lobby import REFUSED
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.doctor.greeting import TIMEOUT_S, Greeter, frame, read_frame
@@ -152,31 +149,3 @@ def _ask(
         return None
     why = "".join(filter(str.isprintable, data.removeprefix(REFUSED)[:200].decode(errors="replace")))
     raise ConfigError(f"The host of {greeter.run_id} refuses this machine: {why}.")
-
-
-@contextlib.contextmanager
-def watched(
-    greeter: Greeter, addresses: Sequence[str], known: Notice, progress: Callable[[], int], end: Callable[[], None]
-) -> Iterator[threading.Event]:
-    """Deprecated: call `end` when the host has a later notice. `GuestLife` decides that for the commands.
-
-    Nobody is asked while the number that `progress` returns changes. Yields an event that is set with the call.
-    """
-    deprecated("watched")
-    is_over = threading.Event()
-    is_replaced = threading.Event()
-
-    def watch() -> None:
-        before = progress()
-        while not is_over.wait(WATCH_S):
-            is_stalled = progress() == before
-            before = progress()
-            if is_stalled and (answer := ask(greeter, addresses, known)) and answer.notice.replaces(known):
-                is_replaced.set()
-                end()
-
-    threading.Thread(target=watch, name="notices", daemon=True).start()
-    try:
-        yield is_replaced
-    finally:
-        is_over.set()

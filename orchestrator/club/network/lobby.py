@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -18,15 +17,13 @@ from actors.transport.connections.profile import PROFILES
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.tcp import TcpTransport
 from actors.transport.wire.schema import MessageRegistry
-from checkpoint.compat.moved import deprecated
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.keys import PublicKey
 from orchestrator.club.folder.host_record import Training
-from orchestrator.club.formats.notice import Application, Correction, Notice, store_notice
+from orchestrator.club.formats.notice import Application, Correction, Notice
 from orchestrator.club.life import events as life
-from orchestrator.club.life.events import Present as Present
-from orchestrator.planning.offers import Shortfall
+from orchestrator.club.life.events import Present
 from orchestrator.run.joining.clock import CLOCK, Clock
 
 log = logging.getLogger("tessera.hosting")
@@ -220,28 +217,3 @@ def heard_members(folder: Path) -> list[life.Heard]:
     for path in paths:
         path.unlink()
     return [life.Heard(frozenset(path.name for path in paths))] if paths else []
-
-
-async def gather(
-    training: Training,
-    host: str,
-    draft: Notice,
-    decide: Callable[[Present], Notice | Shortfall],
-    show: Callable[[Present, Shortfall | None], None],
-) -> Notice:
-    """Deprecated: listen until `decide` returns a notice with founders, and store and return it. See `HostLife`."""
-    deprecated("gather")
-    owner = training.owner()
-    present: Present = {}
-    with LobbyPort(training, host, draft.signed(owner)) as port:
-        while isinstance(outcome := await asyncio.to_thread(decide, present), Shortfall):
-            port.publish(replace(draft, missing=outcome.sentence).signed(owner), is_founded=False)
-            while not (arrivals := [one for one in port.events(training.revoked()) if isinstance(one, life.Arrivals)]):
-                show(present, outcome)
-                await asyncio.sleep(LOOK_S)
-            present = arrivals[0].present
-        store_notice(training.folder, outcome.signed(owner))
-        port.publish(outcome.signed(owner), is_founded=True)
-        show(present, None)
-        await asyncio.sleep(ABSENT_S)
-    return outcome

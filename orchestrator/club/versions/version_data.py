@@ -24,7 +24,8 @@ from orchestrator.club.formats.versions import Version
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.digest import digest
-from orchestrator.data.samples.source import CorpusTokens, MixedTokens, OpenTokens, describe
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
+from orchestrator.data.samples.source import OpenTokens, describe
 from orchestrator.data.stored.kept_tokens import ValidationSet, keep_ids
 from orchestrator.data.stored.shared_tokens import all_sources
 from orchestrator.data.tokens.tokenised import Tokenised

@@ -16,9 +16,9 @@ from orchestrator.data.corpus.file_search import Listing
 from orchestrator.data.corpus.files import readable
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import has_ids_already
-from orchestrator.data.corpus.selection import HELD_OUT, SPLIT, TRAIN
+from orchestrator.data.corpus.selection import SPLIT
 from orchestrator.data.corpus.side_files import companions, is_named_companion
-from orchestrator.data.corpus.splits import ROWS, is_named_held_out, is_named_train
+from orchestrator.data.corpus.splits import HELD_OUT, ROWS, TRAIN, is_named_held_out, is_named_train
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 

@@ -12,9 +12,10 @@ from typing import Any, BinaryIO
 
 from orchestrator.data.corpus.conversations import Document, parsed_list, turns_in
 from orchestrator.data.corpus.encodings import as_utf8, not_utf8
+from orchestrator.data.corpus.field_paths import matching_names
 from orchestrator.data.corpus.reading import MAX_NESTING, MAX_ROW_BYTES, MAX_VALUES, Reading, row_too_large, too_deep
-from orchestrator.data.corpus.rows import documents_in, exporter_of, has_document, matching_names, no_field
-from orchestrator.data.corpus.selection import HELD_OUT_SPLITS
+from orchestrator.data.corpus.rows import documents_in, exporter_of, has_document, no_field
+from orchestrator.data.corpus.splits import HELD_OUT_SPLITS
 from orchestrator.data.corpus.streams import BLOCK_BYTES
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic

@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 from typing import Any
 
-from checkpoint.compat.moved import moved_name
 from orchestrator.data.chats.assistants import OPEN_WEBUI, assistant_of, branch_of
 from orchestrator.data.chats.ratings import RatedDown
 from orchestrator.data.corpus.conversations import (
@@ -27,8 +26,7 @@ from orchestrator.data.corpus.conversations import (
     turns_in,
 )
 from orchestrator.data.corpus.embedded_pictures import PICTURES, without_pictures
-from orchestrator.data.corpus.field_paths import MISSING, paths_to, roots_of, value_at
-from orchestrator.data.corpus.field_paths import matching_names as matching_names
+from orchestrator.data.corpus.field_paths import MISSING, matching_names, paths_to, roots_of, value_at
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair, pair_in
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, row_too_large
 from orchestrator.data.corpus.tool_calls import without_filled_keys
@@ -42,10 +40,6 @@ _LIST_OF_OBJECTS = re.compile(r"\[\s*\{")
 _NUMBERING = re.compile(r"(?i)(.*_)?(id|idx|index|label)|unnamed.*")
 _SHOWN_NAMES = 12
 _KINDS = {bool: "true or false", int: "a number", float: "a number", list: "a list", dict: "an object", str: "a text"}
-
-
-def __getattr__(name: str) -> Any:
-    return moved_name(__name__, name)
 
 
 def has_document(names: Collection[Any], field: str) -> bool:

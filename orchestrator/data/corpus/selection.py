@@ -15,10 +15,7 @@ from orchestrator.data.corpus.dataset_card import CARD, MAX_BYTES, TrainFiles, t
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.side_files import PEEKED_BYTES, address_lists, is_about, side_arrays, side_files
-from orchestrator.data.corpus.splits import HELD_OUT as HELD_OUT
-from orchestrator.data.corpus.splits import HELD_OUT_SPLITS as HELD_OUT_SPLITS
 from orchestrator.data.corpus.splits import ROWS, held_out_files, is_named_held_out
-from orchestrator.data.corpus.splits import TRAIN as TRAIN
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 

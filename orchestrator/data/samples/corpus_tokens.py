@@ -11,7 +11,6 @@ from functools import cached_property, partial
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
-from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import (
@@ -37,6 +36,7 @@ from orchestrator.data.stored.opening import CorpusIds, checked_tokenizer
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 from sharding.plan.pairs import NO_PAIR, held_out_pair, trained_pair
+from sharding.train_config import TrainConfig
 
 _BEGINNING_TOKENS = 200
 """Decoded to show a user what the run trains on."""

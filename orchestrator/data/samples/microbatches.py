@@ -13,10 +13,10 @@ import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
 from actors.interface.token_source import Int32
-from actors.steps.core.setup import TrainConfig
 from orchestrator.data.stored.kept_tokens import ValidationSet
 from orchestrator.data.stored.place import in_background, side_by_side
 from orchestrator.data.tokens.id_store import Tokens
+from sharding.train_config import TrainConfig
 
 MAX_WASTE = 0.02
 """Microbatches that were read ahead in vain, as a share of those that were used. Above it, none is read ahead."""

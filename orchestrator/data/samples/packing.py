@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
-from orchestrator.data.best_fit import best_fit as best_fit
+from orchestrator.data.best_fit import best_fit
 from orchestrator.data.samples.conversations import ConversationSamples
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 from sharding.packed_rows import TEXT_START

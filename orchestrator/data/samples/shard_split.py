@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from actors.steps.core.setup import TrainConfig
 from orchestrator.data.digest import digest
+from sharding.train_config import TrainConfig
 
 MAX_SAMPLES = 4096
 """The held-out samples that a split lists. A larger validation reads the table for the others."""

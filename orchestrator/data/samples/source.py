@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 
 from actors.interface.token_source import TokenSource, TokenSourceOpener
-from actors.steps.core.setup import TrainConfig
 from orchestrator.data.addresses import is_off_this_machine
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
@@ -32,15 +31,11 @@ from orchestrator.data.samples.conversations import (
     one_text,
     plan_conversations,
 )
-from orchestrator.data.samples.corpus_tokens import CorpusTokens as CorpusTokens
-from orchestrator.data.samples.corpus_tokens import LessonTokens
-from orchestrator.data.samples.corpus_tokens import MixedTokens as MixedTokens
-from orchestrator.data.samples.corpus_tokens import PairTokens as PairTokens
-from orchestrator.data.samples.description import Copies as Copies
-from orchestrator.data.samples.description import DataDescription as DataDescription
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, LessonTokens, MixedTokens, PairTokens
+from orchestrator.data.samples.description import Copies, DataDescription
 from orchestrator.data.samples.kept import Passage, with_held_out
 from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
-from orchestrator.data.samples.microbatches import FirstSample as FirstSample
+from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.mix import shares_of
 from orchestrator.data.samples.pairs import plan_pairs
 from orchestrator.data.samples.shard_split import ShardSplit, find_split, split_key
@@ -53,6 +48,7 @@ from orchestrator.data.stored.shared_tokens import shared_data
 from orchestrator.data.stored.source_digest import open_signed
 from orchestrator.data.tokens.tokenised import Tokenised, tokenise_like
 from sharding.plan.steering import Steering
+from sharding.train_config import TrainConfig
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
-from actors.steps.core.setup import TrainConfig
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.urls import local_path
 from orchestrator.data.config import DataConfig
@@ -17,6 +16,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.shard_format import table_name
 from orchestrator.data.stored.shards import Shards, find_shards
 from orchestrator.data.tokens.tokenised import cache_folder
+from sharding.train_config import TrainConfig
 
 
 def shard_splits(data: DataConfig, train: TrainConfig) -> list[str]:

@@ -20,7 +20,7 @@ from orchestrator.data.tokens.tokenizer import DOCUMENT_START, restore
 from orchestrator.inference.gateway.bodies import Body
 from orchestrator.inference.gateway.chat_formats import ChatFormat
 from orchestrator.inference.gateway.errors import ApiError
-from sharding.generation.grammars import MAX_UNPACKED as MAX_UNPACKED
+from sharding.generation.grammars import MAX_UNPACKED
 
 _DEFAULTS = "tessera_defaults"
 """They are packed among the tokenizer's settings, where the previous release ignores them."""

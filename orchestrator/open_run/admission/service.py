@@ -50,7 +50,6 @@ from orchestrator.open_run.admission.link_readings import LinkReadings
 from orchestrator.open_run.admission.look_alikes import skeletons
 from orchestrator.open_run.admission.messages import ANSWER, Answer, Request, Terms, frame, name_error
 from orchestrator.open_run.admission.port import DoorPort
-from orchestrator.open_run.admission.seating import JOINING_S as JOINING_S
 from orchestrator.open_run.admission.seating import Seating
 from orchestrator.open_run.public_page.costs import joining_costs
 from orchestrator.open_run.public_page.credit import CreditWatch

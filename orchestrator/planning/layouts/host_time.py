@@ -17,8 +17,6 @@ ROWS_S = 0.3e-9
 """For each byte that a rank sends to another stage, it copies its rows to shared memory before it computes on."""
 HOST_UPDATE_S = 1.5e-9
 """An update in the machine's memory: a third of that on one core, measured, as four threads share the memory's bus."""
-AVERAGING_S = 15e-9
-"""Deprecated: only programs of earlier releases read this."""
 HOST_CORES = 4
 """The cores that a participant is assumed to have free for its links and its averages."""
 SUMMING_S = 7e-9

@@ -12,7 +12,6 @@ from actors.transport.streams.limits import (
     MAX_RELAYED_STREAMS,
     MAX_STREAMS,
     SERIAL_CORE_S_PER_GB,
-    SINGLE_CONNECTION_CORE_S_PER_GB,
     WINDOW_BYTES,
 )
 from orchestrator.planning.layouts.host_time import HOST_CORES
@@ -22,8 +21,6 @@ from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
 
 # Between stages and in averages, a participant receives as much as it sends. So each direction gets half of its host.
 HOST_BYTES_PER_S = 1e9 / max(SERIAL_CORE_S_PER_GB, CORE_S_PER_GB / HOST_CORES) / 2
-RELAYED_HOST_BYTES_PER_S = 1e9 / SINGLE_CONNECTION_CORE_S_PER_GB / 2
-"""Deprecated: only programs of earlier releases read this."""
 RELAY_BYTES_PER_S = 1.1e9
 """What the one thread of `tessera relay` passes on for all links together, on a core of 2 GHz."""
 

@@ -62,10 +62,6 @@ DRAIN_TRIPS = 1.1
 AVERAGE_SLACK = 1.03
 """An average takes this many times as long as its bytes."""
 
-# Deprecated: only programs of earlier releases read these.
-QUEUE_SHARE = 0.035
-USUAL_IN_FLIGHT = 4.0
-
 
 def lab_of(participants: Sequence[PlannedParticipant]) -> Lab | None:
     """Return the lab to which some of the participants belong, if there is one."""

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from actors.interface.spec import ParticipantSections
 from actors.shards.memory_fit import member_memory, without_bf16
 from orchestrator.config.run_config import RunConfig
-from orchestrator.planning.layouts.stage_costs import sized_model
+from orchestrator.config.sized_model import sized_model
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.config import ModelConfig

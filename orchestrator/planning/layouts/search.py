@@ -13,9 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 
-from checkpoint.compat.moved import moved_name
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import Family, families
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
@@ -274,6 +272,3 @@ def _least_estimate(
     ranking = Ranking(config, forecasts, fastest=fastest)
     ranking.add(placements)
     return next((one.estimate for one in ranking), math.inf)
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -15,9 +15,7 @@ from actors.steps.averaging.formats import rounded_bytes
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.sized_model import BYTE_IDS as BYTE_IDS
-from orchestrator.config.sized_model import SUBWORD_IDS as SUBWORD_IDS
-from orchestrator.config.sized_model import sized_model as sized_model
+from orchestrator.config.sized_model import sized_model
 from orchestrator.planning.layouts.card_work import CardWork, card_work, is_counted
 from orchestrator.planning.layouts.placement import StageCost
 from orchestrator.planning.machines.participant import PlannedParticipant
@@ -84,8 +82,6 @@ BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
 EXPERT_PRODUCT_S = 0.00022
 """The same for the matrix of one expert, or for those of a group of experts."""
-GRADIENT_BYTES = 4
-"""Deprecated: only programs of earlier releases read this."""
 
 
 def mean_round_steps(config: RunConfig) -> float:

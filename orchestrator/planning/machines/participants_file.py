@@ -7,7 +7,6 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import yaml
@@ -15,7 +14,6 @@ from annotated_types import Interval, Unit
 from pydantic import TypeAdapter, ValidationError
 
 from actors.transport.emulation.config import Mbps, Milliseconds
-from checkpoint.compat.moved import moved_name
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import fields_of
@@ -33,7 +31,6 @@ from orchestrator.planning.machines.known_cards import (
     training_flops,
     usable_gib,
 )
-from orchestrator.planning.machines.known_cards import GpuModel as GpuModel
 from orchestrator.planning.machines.participant import USUAL_STAY_S, Lab, PlannedParticipant, Site
 from orchestrator.planning.steps.connections import HomeConnection
 
@@ -523,6 +520,3 @@ def _participant(
         memory_bytes_per_s=1e9 * gpu.gb_per_s * entry.gpus,
         card=card_of(entry.gpu, entry.gpus, bf16=bf16),
     )
-
-
-__getattr__ = partial(moved_name, __name__)

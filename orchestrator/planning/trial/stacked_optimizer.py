@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 from sharding.config import OptimizerConfig
-from sharding.optimizers.builder import build_optimizer, build_whole_optimizer, set_learning_rate, uses_muon
+from sharding.optimizers.builder import build_optimizer, build_whole_optimizer, uses_muon
+from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.matrix_updates import ADAMW_SIZE
 from sharding.optimizers.optimizer_state import WholeState
 from sharding.optimizers.stacked_muon import orthogonalized_stack

@@ -14,7 +14,8 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.digest import digest
-from orchestrator.data.samples.source import CorpusTokens, MixedTokens, OpenTokens
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.planning.trial.scale import Scale
 
 CHARACTERS_PER_TOKEN = 4

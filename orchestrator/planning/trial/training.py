@@ -19,7 +19,8 @@ import torch
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.samples.source import CorpusTokens, MixedTokens, OpenTokens
+from orchestrator.data.samples.corpus_tokens import CorpusTokens, MixedTokens
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.planning.trial.arms import Arm, Role
 from orchestrator.planning.trial.replicas import StackedReplicas
 from orchestrator.planning.trial.results import Trained

@@ -13,7 +13,8 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.digest import digest
 from orchestrator.data.fingerprint import was_validated_on
 from orchestrator.data.samples.kept import MAX_PASSAGES, Passage
-from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.data.samples.microbatches import FirstSample
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.output.shareable import shareable
 
 MAX_BYTES = 1 << 20

@@ -18,8 +18,7 @@ from actors.transport.connections.address import join_address, split_address
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.output.working_folder import restore_working_folder, working_in
-from orchestrator.run.cluster.address import ClusterUnreachableError as ClusterUnreachableError
-from orchestrator.run.cluster.address import host_and_port
+from orchestrator.run.cluster.address import ClusterUnreachableError, host_and_port
 from orchestrator.run.ending.interrupts import handlers_kept
 from orchestrator.run.local.local_cluster import (
     LocalCluster,

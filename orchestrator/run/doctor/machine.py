@@ -22,7 +22,7 @@ from actors.participant.storage.state_dir import state_folder
 from actors.transport.connections.proxy import PROXY_S, VARIABLES, Proxy, means_no_proxy, own_ways, variable
 from actors.transport.connections.sockets import own_addresses
 from checkpoint.storage.free_space import WINDOWS_DRIVE, free_bytes
-from checkpoint.storage.user_folders import UnusableFolderError
+from checkpoint.storage.written_paths import UnusableFolderError
 from orchestrator.config.home_threads import allowed_cores, available_memory
 from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import RunConfig

@@ -10,7 +10,6 @@ from typing import Any
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.guest_store import names_s3
 from sharding.generic.version import installed_version, requirement
-from sharding.packages import INSTALLER as INSTALLER
 from sharding.packages import installer
 from sharding.pretrained.published import has_bitsandbytes
 

@@ -24,7 +24,7 @@ from actors.interface.config import MeshConfig
 from actors.interface.listen_address import NOWHERE
 from actors.membership.view import Member
 from actors.messaging.gossip_driver import read_saved
-from actors.participant.storage.state_dir import DECLARED_BOX
+from actors.participant.storage.state_dir import DECLARED_BOX, joined_folder
 from actors.run_events.participant import LanUnusable
 from actors.transport.connections.address import is_loopback, join_address, split_address
 from actors.transport.connections.proxy import use_proxy
@@ -44,7 +44,6 @@ from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.doctor.reachability import reachable
 from orchestrator.run.joining.packages import install_needed
-from orchestrator.run.local.join_lock import joined_folder
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL
 from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, shared_meaning, with_own_source

@@ -12,11 +12,9 @@ from pathlib import Path
 import psutil
 
 from actors.limits.allowance import DISMISSED, LEAVE, LEFT_FOR_LIMIT, PAUSE, PAUSED
-from actors.participant.storage.state_dir import joined_folder as joined_folder
-from actors.participant.storage.state_dir import joined_folders as joined_folders
-from checkpoint.storage.file_lock import FileLock
+from actors.participant.storage.state_dir import joined_folders
+from checkpoint.storage.file_lock import FileLock, is_locked
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.local.run_claim import is_locked
 from orchestrator.run.local.shared_home import LEASE_S, Place, in_turn, is_leased_elsewhere, is_on_network, leased
 
 LOCK = "join.lock"

@@ -7,10 +7,11 @@ import hashlib
 import json
 from pathlib import Path
 
+from checkpoint.storage.file_lock import is_locked
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, RunConfig
 from orchestrator.run.local.active_runs import ActiveRun, runs_folder
-from orchestrator.run.local.run_claim import is_locked, site_claim_name
+from orchestrator.run.local.run_claim import site_claim_name
 
 DRIVER_SECTIONS = ("public", "telemetry")
 """Only the driver reads these sections, so its replacement may have other values there."""

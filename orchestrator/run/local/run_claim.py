@@ -12,8 +12,7 @@ from pathlib import Path
 
 from actors.participant.storage.participant_folder import LOCK
 from actors.participant.storage.state_dir import participants_folder
-from checkpoint.storage.file_lock import FileLock
-from checkpoint.storage.file_lock import is_locked as is_locked
+from checkpoint.storage.file_lock import FileLock, is_locked
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.local.active_runs import runs_folder
 from orchestrator.run.local.shared_home import is_on_network

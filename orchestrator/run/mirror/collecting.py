@@ -21,7 +21,8 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.own_training import is_same_training
 from orchestrator.run.checkpoints.store_choice import is_last_checkpoint
 from orchestrator.run.checkpoints.store_claim import why_in_use
-from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_driver, disconnect
+from orchestrator.run.cluster.address import ClusterUnreachableError
+from orchestrator.run.cluster.connection import connect_driver, disconnect
 from orchestrator.run.ending.interrupts import handlers_kept
 from orchestrator.run.local.local_cluster import is_local_cluster
 from orchestrator.run.mirror.control import CopyLines, end_mirror, mirrored_launches, wait_for_mirror

@@ -19,8 +19,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import sigterm_postponed
-from orchestrator.run.monitoring.commit_order import COMMIT_GAP_S as COMMIT_GAP_S
-from orchestrator.run.monitoring.commit_order import CommitOrder as CommitOrder
+from orchestrator.run.monitoring.commit_order import CommitOrder
 from orchestrator.run.monitoring.driver_faults import DriverFaults
 from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
 from orchestrator.run.participants.launcher import GONE_FOR_GOOD, LaunchedParticipant

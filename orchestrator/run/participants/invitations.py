@@ -27,8 +27,7 @@ from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.artifacts.trustee.sealed_run import invitation_entries, sealed_for_sites
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import ROSTER as ROSTER
-from orchestrator.config.started_model import roster_entries
+from orchestrator.config.started_model import ROSTER, roster_entries
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.migrations.former_invitations import DEFAULTS_VERSION
 from orchestrator.run.participants.addresses import configured_address, invited_address

@@ -14,7 +14,8 @@ from actors.shards.memory_fit import holder_memory
 from orchestrator.config.loading import as_yaml, config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios.churn import ChurnAction, ChurnEvent, parse_schedule
-from orchestrator.data.samples.source import FirstSample, tokens_opener
+from orchestrator.data.samples.microbatches import FirstSample
+from orchestrator.data.samples.source import tokens_opener
 from orchestrator.run.participants.addresses import cluster_address
 from orchestrator.run.participants.names import participant_names
 from sharding.plan.partition import partition, unassigned_stage

@@ -24,11 +24,13 @@ from checkpoint.storage.s3 import S3Service
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.invitations import RunData
-from orchestrator.run.participants.pasted_ticket import CHECKSUM_BYTES as CHECKSUM_BYTES
-from orchestrator.run.participants.pasted_ticket import MAX_BYTES as MAX_BYTES
-from orchestrator.run.participants.pasted_ticket import MAX_CHARACTERS as MAX_CHARACTERS
-from orchestrator.run.participants.pasted_ticket import PREFIX as PREFIX
-from orchestrator.run.participants.pasted_ticket import packed_tickets, version_in, wrapped
+from orchestrator.run.participants.pasted_ticket import (
+    MAX_CHARACTERS,
+    PREFIX,
+    packed_tickets,
+    version_in,
+    wrapped,
+)
 
 MAX_ADDRESSES = 8
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -20,7 +20,8 @@ from orchestrator.config.started_model import invited_sizes
 from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
 from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
-from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
+from orchestrator.data.samples.description import DataDescription
+from orchestrator.data.samples.source import OpenTokens, describe
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.checkpoints.resume import continues_rows, earlier_progress, with_earlier_rows
 from sharding.train_config import TrainConfig

@@ -10,8 +10,9 @@ from orchestrator.data.lessons.lesson import LessonPlan
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts
+from orchestrator.data.samples.description import Copies, DataDescription
 from orchestrator.data.samples.overlap import find_overlap
-from orchestrator.data.samples.source import Copies, DataDescription, OpenTokens
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.preparation.data_sizes import longest_length

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from actors.run_events.settings import SettingNotApplied
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.data.samples.source import DataDescription
+from orchestrator.data.samples.description import DataDescription
 from orchestrator.environment.output.shareable import shareable
 from sharding.train_config import TrainConfig
 

@@ -35,7 +35,8 @@ from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import StageModule
 from sharding.model.stage import build_stage
 from sharding.model.subspace import learned_box
-from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
+from sharding.optimizers.builder import build_whole_optimizer, state_kinds
+from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.optimizer_state import WholeState
 from sharding.optimizers.outer import build_outer_optimizer, second_moment_from

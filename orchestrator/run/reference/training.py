@@ -19,7 +19,6 @@ import torch
 from actors.interface.counted_tokens import StepSamples, loss_scale, plain_ids, trimmed_length
 from actors.interface.token_source import SteerableOpener, TokenSource
 from actors.run_events.codec import CodecChecked, codec_checked
-from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.learning_steps import EXACT, collects_sums
@@ -32,7 +31,8 @@ from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.preference import PreferenceLoss, leads
 from sharding.model.stage import whole_model
-from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
+from sharding.optimizers.builder import build_whole_optimizer
+from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.modes import evaluation_mode, has_modes
 from sharding.packed_rows import is_distilled, is_symmetric
@@ -42,6 +42,7 @@ from sharding.plan.optimizer_traits import traits
 from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
 from sharding.plan.partition import partition
 from sharding.plan.steering import Steering, StepSettings
+from sharding.train_config import TrainConfig
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,6 @@ import dataclasses
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +24,6 @@ from actors.run_events.run_end import LessonLearned, StoppedEarly
 from actors.run_events.shares import SiteAboveShare
 from actors.run_events.steering import SettingsSteered
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
-from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
 from orchestrator.environment.installation.versions import versions
 from orchestrator.environment.output.evaluations import read_figures
@@ -471,6 +469,3 @@ class Report:
         document = self.to_dict()
         write_atomic(Path(folder) / "report.json", dump(document | {"config": with_old_names(document["config"])}))
         write_atomic(Path(folder) / "report.html", render_page(document))
-
-
-__getattr__ = partial(moved_name, __name__)

@@ -20,7 +20,6 @@ import numpy.typing as npt
 from actors.interface.counted_tokens import StepSamples, plain_ids
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSource
-from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
 from sharding.config import DENSE, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.packed_rows import TEXT_START
@@ -28,6 +27,7 @@ from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.pairs import REFERENCE_LOSS, PairPlan, PassId
 from sharding.plan.partition import StageSpec, unassigned_stage, whole_stage
 from sharding.plan.steering import Change
+from sharding.train_config import TrainConfig
 
 Array = npt.NDArray[Any]
 Values = dict[str, Array]

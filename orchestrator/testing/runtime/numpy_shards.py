@@ -23,7 +23,6 @@ from actors.shards.storage.part_saver import checkpoint_state, describe, encode,
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
-from checkpoint.compat.moved import deprecated
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.slices import TensorSlice, part_of
 from checkpoint.storage.store import Store
@@ -143,11 +142,6 @@ class NumpyShardGroup:
     def pause(self, seconds: float) -> None:
         """Fault injection: the device stops for `seconds`."""
         self._paused_until = self._loop.time() + seconds
-
-    async def inventory(self) -> list[Any]:
-        """Deprecated: return what the device holds."""
-        deprecated("inventory")
-        return [{"held": {name: value.shape for name, value in self.engine.values().items()}}]
 
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""

@@ -25,12 +25,13 @@ from actors.steps.consensus.details import summary
 from actors.steps.consensus.flow_orders import FLOWING_LEVEL
 from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
-from actors.steps.core.setup import LostStagePolicy, StepSetup
+from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.steps.exact_model import Engine, ExactModel, FlowingModel, parameters_of
 from orchestrator.testing.steps.stores import CheckpointStore, Disks
 from orchestrator.testing.trace import Violation
 from orchestrator.testing.world import DOWN, Condition, Node
+from sharding.train_config import LostStagePolicy
 
 ANSWERS = (Promise, Endorsed, Accepted)
 """What acceptors send."""

@@ -9,11 +9,11 @@ import pytest
 
 from actors.interface.overrides import settings_of
 from actors.interface.spec import MIN_TIMEOUT_S, ParticipantSpec, step_setup
-from actors.steps.core.setup import LostStagePolicy, TrainConfig
 from actors.transport.emulation.config import EmulateConfig, EmulateOverride
 from checkpoint.config import CheckpointConfig
 from sharding.config import LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.plan.partition import partition, unassigned_stage
+from sharding.train_config import LostStagePolicy, TrainConfig
 
 # 40 parameters in the embedding, 128 in a block, 44 in the head: 296 and 172 of 468 in two stages, 168, 128 and 172 in
 # three.

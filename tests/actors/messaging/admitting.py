@@ -10,13 +10,13 @@ from actors.messaging.tensor_admission import TensorAdmission
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.consensus.timeline import step_id
-from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.wire.values import TensorSpec
 from sharding.config import DENSE, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.plan.partition import StageSpec, unassigned_stage
+from sharding.train_config import TrainConfig
 
 STAGES = {"before": 0, "mate": 1, "after": 2}
 """Senders, seen from a participant of stage 1 of three."""

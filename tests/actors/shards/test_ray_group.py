@@ -20,10 +20,10 @@ import ray
 from actors.interface.spec import ParticipantSpec
 from actors.shards import ray_group, shard
 from actors.shards.group import BuiltStage, JobResult, ShardFailedError, ShardLostError, ShardTimes
-from actors.shards.operations import StateWritten
 from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard import Shard
 from actors.shards.shard_actor import ShardActor
+from actors.shards.storage.state_saver import StateWritten
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Purpose
 from checkpoint.config import CheckpointConfig

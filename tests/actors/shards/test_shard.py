@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from actors.interface.spec import ParticipantSpec
-from actors.shards.operations import SnapshotFailed, StateWritten
+from actors.shards.operations import SnapshotFailed
 from actors.shards.shard import Shard
-from actors.shards.storage.state_saver import fetched_state, snapshot_folder
+from actors.shards.storage.state_saver import StateWritten, fetched_state, snapshot_folder
 from actors.steps.core import effects, events
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError

@@ -13,11 +13,11 @@ from actors.steps.consensus.membership_messages import Abort, AdmissionRequest, 
 from actors.steps.consensus.messages import Accept, Decided, DecisionRequest, Prepare, Promise
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core import effects, events
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.durability.messages import CheckpointAnnounced, HandingOver
 from actors.steps.pipeline.messages import Forward
 from actors.steps.protocol import StepProtocol
+from sharding.train_config import LostStagePolicy
 from tests.actors.steps.support.builders import (
     Desk,
     commit_of,

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpoint.storage.user_folders import UnusableFolderError, absolute_path, checked_name, user_folder
+from checkpoint.storage.user_folders import absolute_path, checked_name, user_folder
+from checkpoint.storage.written_paths import UnusableFolderError
 
 
 @pytest.mark.parametrize("name", ["1217-093000-otter", "amber-bear", "a", "A_b.c", "x" * 64])

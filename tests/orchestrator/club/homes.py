@@ -20,7 +20,6 @@ from actors.keeping.listing import Kind, place_of
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.sealing.mailbox import is_past, reached_entry
 from checkpoint.storage.bundles import WISH
-from orchestrator.cli.joining.join import is_renewed, prepare
 from orchestrator.cli.main import main
 from orchestrator.club import host
 from orchestrator.club.duties import Duties
@@ -33,6 +32,7 @@ from orchestrator.config.loading import given_keys, load
 from orchestrator.planning.offers import Offer
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.clock import Clock
+from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.participants.tickets import Ticket
 from tessera.own_parts import prepared
 from tests.ports import free_ports

@@ -7,7 +7,6 @@ import re
 
 from rich.console import Console
 
-from orchestrator.cli.joining.join import is_renewed, prepare
 from orchestrator.cli.main import main
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.guest import GuestCommand
@@ -15,6 +14,7 @@ from orchestrator.club.log.head import current_notice
 from orchestrator.club.remembered import remembered_join
 from orchestrator.club.system import System
 from orchestrator.run.joining.background import Waiting
+from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.participants.tickets import Ticket
 
 RUN = """

@@ -18,7 +18,6 @@ from checkpoint.sealing.keys import PublicKey
 from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.members import kept_here, member_key
 from orchestrator.artifacts.verification.people import people_of
-from orchestrator.cli.joining.join import is_renewed, prepare
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training, person_group
 from orchestrator.club.folder.settings import DEFAULTS
@@ -29,6 +28,7 @@ from orchestrator.club.versions.starts import Gathering
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.validation import validated
 from orchestrator.planning.offers import Offer
+from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.participants.tickets import Ticket
 from tests.releases.clubs import site_folder
 

@@ -13,7 +13,8 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.versions import file_check
 from orchestrator.club.versions.contributions import FOLDER, Contributions, State, accepted_files
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.samples.source import FirstSample, OpenTokens, tokens_opener
+from orchestrator.data.samples.microbatches import FirstSample
+from orchestrator.data.samples.source import OpenTokens, tokens_opener
 from tests.orchestrator.club.homes import Machines, copy_kept_files, write_chats
 from tests.releases.clubs import site_folder
 

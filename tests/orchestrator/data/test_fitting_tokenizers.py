@@ -10,7 +10,6 @@ import pytest
 import tokenizers
 from tokenizers import Regex, models, normalizers, pre_tokenizers, processors, trainers
 
-from actors.steps.core.setup import TrainConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
@@ -19,6 +18,7 @@ from orchestrator.data.tokens import batches, pieces
 from orchestrator.data.tokens.tokenised import open_tokenised
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 from orchestrator.run.preparation.data_summary import data_lines
+from sharding.train_config import TrainConfig
 
 PARTS = ["the", " the", " cat", "'s", " ", "   ", "\n", "\n\n", ".", "12", "3456789", "aaaa", "語", "。", " grün", "\t"]
 _random = random.Random(0)

@@ -8,10 +8,10 @@ import random
 
 import pytest
 
-from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.digest import digest
 from orchestrator.data.samples.source import OpenTokens
+from sharding.train_config import TrainConfig
 from tests.orchestrator.data.chat.models import model_folder
 
 _words = random.Random(1)

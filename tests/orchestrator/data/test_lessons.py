@@ -15,7 +15,8 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.data.lessons.knowledge import Knowledge
 from orchestrator.data.lessons.lesson import REPEATS, Lesson
 from orchestrator.data.lessons.scores import Scores
-from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.data.samples.microbatches import FirstSample
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.preparation.data_summary import data_lines
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.packed_rows import TEXT_START, is_distilled

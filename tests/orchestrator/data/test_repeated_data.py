@@ -10,12 +10,13 @@ import pytest
 from rich.console import Console
 
 from actors.interface.counted_tokens import plain_ids
-from actors.steps.core.setup import TrainConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples import kept, leaks
-from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.data.samples.microbatches import FirstSample
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.preparation.resolve import resolve_data
+from sharding.train_config import TrainConfig
 
 TRAIN = TrainConfig(seq_len=48, microbatch_size=1, num_microbatches=1, steps=10)
 TEXTS = [random.Random(number).randbytes(50).hex() for number in range(600)]

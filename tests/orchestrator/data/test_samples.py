@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from actors.interface.token_source import Int32
-from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import DataConfig
+from orchestrator.data.samples.corpus_tokens import CorpusTokens
 from orchestrator.data.samples.permutation import Permutation
-from orchestrator.data.samples.source import CorpusTokens, OpenTokens, describe
+from orchestrator.data.samples.source import OpenTokens, describe
+from sharding.train_config import TrainConfig
 
 # Twenty letters and the separator, 0, are 21 tokens: ten windows of 3, the next one beginning at the last of the one
 # before: abc, cde, efg, ghi, ijk, klm, mno, opq, qrs, st0.

@@ -14,11 +14,12 @@ import numpy as np
 import pytest
 
 from actors.interface.token_source import TokenSource, TokenSourceOpener
-from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
-from orchestrator.data.samples.source import CorpusTokens, OpenTokens, describe
+from orchestrator.data.samples.corpus_tokens import CorpusTokens
+from orchestrator.data.samples.source import OpenTokens, describe
 from orchestrator.data.tokens import tokenised
+from sharding.train_config import TrainConfig
 
 TRAIN = TrainConfig(num_microbatches=4, microbatch_size=3, seq_len=16, seed=5)
 PRINT = (

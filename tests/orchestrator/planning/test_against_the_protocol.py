@@ -7,12 +7,12 @@ from statistics import fmean
 
 import pytest
 
-from actors.steps.core.setup import ScheduleName, TrainConfig
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep
 from orchestrator.testing.network import Quality
+from sharding.train_config import ScheduleName, TrainConfig
 from tests.worlds.steps.world import StepWorld
 
 MICROBATCH_S, MICROBATCHES, STEPS = 0.9, 16, 6

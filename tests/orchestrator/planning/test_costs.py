@@ -16,11 +16,12 @@ from actors.transport.emulation.shaping import OVERHEAD
 from actors.transport.wire.frame import MAX_PAYLOAD
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.sized_model import sized_model
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.layouts.search import find_layouts
-from orchestrator.planning.layouts.stage_costs import StageCosts, sized_model
+from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.run_plan import configured_run, plan_run
 from orchestrator.planning.steps.connections import HomeConnection

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from actors.steps.core.setup import TrainConfig
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep
+from sharding.train_config import TrainConfig
 
 
 def limit(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from actors.steps.core.setup import ScheduleName, TrainConfig
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import GPIPE, ONE_F_ONE_B, ZERO_BUBBLE, PipelineSchedule, schedule_of
 from benchmarks.plan.published import SCHEDULE as PIPEDREAM
@@ -16,6 +15,7 @@ from orchestrator.planning.steps.pipeline_simulation import (
     PipelineWork,
     StageReplica,
 )
+from sharding.train_config import ScheduleName, TrainConfig
 
 
 def run(

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from actors.steps.core.setup import TrainConfig
 from actors.steps.pipeline.schedules import ONE_F_ONE_B, schedule_of
 from benchmarks.plan.published import DENSE, SUBSPACE
 from orchestrator.planning.steps import planned_step
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep, agreement_s, allreduce_s, choose_routes, leader_bytes
+from sharding.train_config import TrainConfig
 
 
 def test_the_slowest_connection_decides_how_long_replicas_average() -> None:

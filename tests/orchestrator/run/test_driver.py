@@ -31,7 +31,7 @@ from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run import driver, site_ending
-from orchestrator.run.cluster.connection import ClusterUnreachableError
+from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError, TerminatedError
 from orchestrator.run.features import choice, site_kinds
 from orchestrator.run.participants import launcher

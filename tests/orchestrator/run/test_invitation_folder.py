@@ -10,7 +10,8 @@ import pytest
 
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.participants.invitations import ROSTER, read_invitation, write_invitation
+from orchestrator.config.started_model import ROSTER
+from orchestrator.run.participants.invitations import read_invitation, write_invitation
 
 ADDRESSES = ["10.0.0.1:7000", "10.0.0.2:7000"]
 

@@ -11,8 +11,9 @@ import pytest
 from actors.interface.listen_address import ListenAddress
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.started_model import ROSTER
 from orchestrator.run.participants.addresses import check_cluster_addresses
-from orchestrator.run.participants.invitations import ROSTER, invited_specs, read_invitation, write_invitation
+from orchestrator.run.participants.invitations import invited_specs, read_invitation, write_invitation
 from orchestrator.run.participants.specs import initial_specs
 
 HOMES = ["203.0.113.5:7000", "home.example:7001"]

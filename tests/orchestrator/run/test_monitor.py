@@ -15,7 +15,8 @@ from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.run.ending.errors import RunFailedError
 from orchestrator.run.monitoring import monitor
-from orchestrator.run.monitoring.monitor import ALL_LOST_AFTER_S, COMMIT_GAP_S, LOST_AFTER_S, RunMonitor
+from orchestrator.run.monitoring.commit_order import COMMIT_GAP_S
+from orchestrator.run.monitoring.monitor import ALL_LOST_AFTER_S, LOST_AFTER_S, RunMonitor
 from tests.orchestrator.telemetry.runs import commits, participants
 
 RECORDS = list(commits(6, participants(2, 2)))

@@ -10,11 +10,11 @@ import pytest
 import torch
 from rich.console import Console
 
-from orchestrator.cli.joining.join import joining_config, prepare, with_corpus_if_there
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from orchestrator.run.participants.invitations import RunData, write_invitation
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.resolve import resolve_config

@@ -14,9 +14,10 @@ from rich.console import Console
 
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.started_model import ROSTER
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.bpe import train_bpe
-from orchestrator.run.participants.invitations import ROSTER, write_invitation
+from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
 

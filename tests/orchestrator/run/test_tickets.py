@@ -20,13 +20,14 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
 from checkpoint.storage.s3 import S3Service
-from orchestrator.cli.joining.join import joining_config, prepare
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.invitations import RunData, invited_specs, read_invitation
+from orchestrator.run.participants.pasted_ticket import PREFIX
 from orchestrator.run.participants.run_settings import shared_settings
-from orchestrator.run.participants.tickets import PREFIX, Ticket
+from orchestrator.run.participants.tickets import Ticket
 
 GIVEN = [
     "run_id=a-run",

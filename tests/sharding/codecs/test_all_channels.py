@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from actors.interface.counted_tokens import StepSamples
-from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
 from orchestrator.run.reference.training import run_reference
 from sharding.codecs.base import Known
@@ -20,6 +19,7 @@ from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.config import DENSE, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 from tests.sharding.pretrained.models import model_config, save_model
 
 WIDE = ModelConfig(vocab_size=50, hidden_size=192, pretrained="a model")

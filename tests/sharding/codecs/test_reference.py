@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 from actors.interface.token_source import Int32
-from actors.steps.core.setup import TrainConfig
 from orchestrator.run.reference.training import ReferenceStep, run_reference
 from sharding.codecs.base import Arrays
 from sharding.config import DENSE, CodecConfig, CodecOverride, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.engine.stage_codecs import StageCodecs
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 
 pytestmark = pytest.mark.usefixtures("one_rank")
 

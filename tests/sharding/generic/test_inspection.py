@@ -16,13 +16,14 @@ from benchmarks.families.tiny_models import tiny_config
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.command import make_plan, plan_json
-from orchestrator.run.joining.packages import INSTALLER, install_needed
+from orchestrator.run.joining.packages import install_needed
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.pretrained_start import pinned, start_lines
 from sharding.generic.library import empty_model
 from sharding.generic.version import installed_version
 from sharding.inspection.settings import with_installed_transformers
 from sharding.model.stage import whole_model
+from sharding.packages import INSTALLER
 from sharding.plan.flops import forward_flops
 from sharding.plan.partition import partition, stage_parameters, whole_stage
 from sharding.plan.presets import layer_parameters, parameter_count

@@ -7,7 +7,8 @@ import torch
 from torch import Tensor
 
 from sharding.config import ModelConfig
-from sharding.model.blocks import Attention, Block, FeedForward, RMSNorm, rotary_tables, rotate
+from sharding.model.blocks import Attention, Block, FeedForward, RMSNorm, rotary_tables
+from sharding.model.rotary import rotate
 
 MODEL = ModelConfig(vocab_size=4, hidden_size=8, num_layers=1, num_heads=4, num_kv_heads=2, intermediate_size=1)
 

@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from sharding.config import ModelConfig
-from sharding.model.stage import build_stage, initial_value, whole_model
+from sharding.model.initial_values import initial_value
+from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import partition
 
 MODEL = ModelConfig(vocab_size=30, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=6)

@@ -15,7 +15,8 @@ from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import whole_model
-from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
+from sharding.optimizers.builder import build_whole_optimizer
+from sharding.optimizers.groups import set_learning_rate
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import partition
 

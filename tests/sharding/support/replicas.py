@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from actors.steps.core.setup import TrainConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.reference.local_steps import ReplicatedModel
 from orchestrator.run.reference.routes import RoundRoutes
@@ -15,6 +14,7 @@ from sharding.config import DENSE, AveragingConfig, LayoutConfig, OptimizerConfi
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.partition import partition
+from sharding.train_config import TrainConfig
 from tests.sharding.support.moves import ONE
 from tests.sharding.support.pipeline import BATCH, MICROBATCHES, MODEL, TOKENS, samples
 

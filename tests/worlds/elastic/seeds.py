@@ -13,11 +13,11 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from orchestrator.testing.trace import Trace
+from sharding.train_config import LostStagePolicy
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.steps.seeds import names_of, play, random_faults
 from tests.worlds.steps.world import StepWorld, few_for

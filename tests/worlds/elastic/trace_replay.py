@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.shard_jobs import Job
 from actors.steps.pipeline.schedules import ONE_F_ONE_B
 from orchestrator.config.scenarios.trace import TraceLine
 from orchestrator.testing.network import Quality
 from orchestrator.testing.world import Condition
+from sharding.train_config import LostStagePolicy
 from tests.worlds.elastic.owner_watch import OwnerWatch
 from tests.worlds.steps.world import StepWorld
 

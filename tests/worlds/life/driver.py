@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import RunPhase
 from actors.limits.allowance import LEAVE
 from actors.run_events.run_end import RunHandedOver
-from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
 from orchestrator.artifacts.trustee.members import member_key, member_trustee
 from orchestrator.artifacts.trustee.sealed_run import announce, owner_key
-from orchestrator.club.life.events import RunEnded
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.old_snapshots import delete_snapshots
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.ending.errors import TerminatedError
+from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.site_shares import held_before
@@ -128,6 +126,3 @@ class SimulatedRun:
             self._machine.refusal = runtime.failure
             self._end = replace(self._end, failure=runtime.failure)
         return outcome
-
-
-__getattr__ = partial(moved_name, __name__)

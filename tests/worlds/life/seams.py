@@ -19,7 +19,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 
-from checkpoint.compat.moved import moved_name
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import FileInfo, Store
@@ -131,6 +130,3 @@ def simulated_commands(world: MachineWorld) -> Iterator[None]:
         for name, value in replaced.items():
             stack.enter_context(patch(name, value))
         yield
-
-
-__getattr__ = partial(moved_name, __name__)

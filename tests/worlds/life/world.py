@@ -12,11 +12,12 @@ from rich.console import Console
 
 from orchestrator.cli.joining.host import host_command
 from orchestrator.cli.joining.hosted_join import join_hosted
-from orchestrator.cli.joining.join import How, is_renewed
+from orchestrator.cli.joining.join import How
 from orchestrator.cli.joining.ticket import print_ticket
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.people.governance import Governance
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testing.trace import Trace
 from orchestrator.testing.world import Condition

@@ -14,7 +14,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.holdings import group_of, holdings_of
 from actors.steps.core import effects, events
-from actors.steps.core.setup import LostStagePolicy, StepSetup
+from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
@@ -26,6 +26,7 @@ from orchestrator.testing.steps.stores import CheckpointId
 from orchestrator.testing.trace import Trace
 from orchestrator.testing.world import Node
 from sharding.plan.layer_shares import LayerShares
+from sharding.train_config import LostStagePolicy
 from tests.worlds.shares.observer import ShareObserver
 from tests.worlds.steps.world import StepWorld
 

@@ -16,12 +16,12 @@ from typing import Any
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.round_trace import RoundTrace, Timing
 from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
+from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from orchestrator.testing.network import Quality
 from orchestrator.testing.trace import Trace
 from sharding.config import AveragingConfig
-from sharding.train_config import ScheduleName
+from sharding.train_config import LostStagePolicy, ScheduleName
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.steps.open_world import Member, OpenStepWorld
 from tests.worlds.steps.seeds import play, random_faults, random_glitches

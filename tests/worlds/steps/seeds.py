@@ -19,13 +19,14 @@ from typing import Any
 
 from actors.interface.fault_schedule import Fault as Scheduled
 from actors.interface.fault_schedule import Lie, parse_all
-from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, ScheduleName
+from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.step_state import FINITE_LEVEL
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.testing.network import Quality
 from orchestrator.testing.trace import Trace
 from sharding.config import AveragingConfig
+from sharding.train_config import LostStagePolicy, ScheduleName
 from tests.worlds.seeds import TOTAL, parser, run_seeds
 from tests.worlds.steps.shards import MAX_BUILD_S
 from tests.worlds.steps.world import StepWorld, few_for

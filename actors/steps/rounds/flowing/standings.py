@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from functools import partial
 from statistics import median_low
 
 from actors.steps.consensus.commit_record import FAULTS_LEVEL
@@ -14,7 +13,6 @@ from actors.steps.core.measured_speeds import SLOWEST_UPLINK
 from actors.steps.core.stage_assignment import serving
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.useful_uplink import MEASURING_ERROR, Offer, needed_uplink
-from checkpoint.compat.moved import deprecated, moved_name
 
 SHARPEST_CUT = 0.1
 LEAST_TRUST = 0.02
@@ -86,11 +84,6 @@ class Standings:
                 del self._trust[peer]
         self._blamed.clear()
 
-    def suspend(self, peer: str, cause: Fault) -> int:
-        """Deprecated: use `enter_fault`, which also tells the member."""
-        deprecated("Standings.suspend")
-        return self._context.faults.enter(peer, cause)
-
     def probes(self, peer: str) -> bool:
         """Whether a member is suspended until it has measured a good uplink."""
         cause = self.cause(peer)
@@ -150,6 +143,3 @@ class Standings:
         (rate,) = self._context.speeds.links([peer])
         has_shown = not 0 < self._unheard.get(peer, 0) <= USUAL_ROUNDS
         return not self.probes(peer) or (has_shown and rate > SLOWEST_UPLINK and rate >= self.least_rate)
-
-
-__getattr__ = partial(moved_name, __name__)

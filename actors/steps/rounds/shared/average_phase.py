@@ -8,7 +8,6 @@ from actors.run_events.planning import AveragingRestarted, ParametersDisputed
 from actors.steps.consensus.leader_messages import ReadyToCommit, ReportUpdate
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import is_contributor
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.rounds.shared.averages import AveragingOutcome
 from actors.steps.rounds.shared.leader_phase import LeaderPhase, Phase
@@ -16,6 +15,7 @@ from actors.steps.rounds.shared.led_slot import LedSlot, PauseReason
 from actors.steps.state_transfer.messages import StateMismatch
 from actors.steps.view_change.rollback import agreed_rollback
 from actors.steps.view_change.spike_rollback import after_spike
+from sharding.train_config import LostStagePolicy
 
 
 class BaseAveragePhase(Phase):

@@ -7,7 +7,6 @@ from typing import ClassVar
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, StartAveraging
-from actors.steps.core.founders import is_contributor
 from actors.steps.core.part import Part
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
@@ -17,7 +16,6 @@ from actors.steps.rounds.shared.led_slot import LedSlot
 from actors.steps.rounds.shared.part_rules import PartRules, Replica
 from actors.steps.rounds.shared.work import RoundWork, Worker
 from actors.steps.view_change.admission_queue import AdmissionQueue
-from checkpoint.compat.moved import deprecated
 
 
 class RoundKind(ABC):
@@ -110,8 +108,3 @@ class RoundKind(ABC):
     def may_return(self, peer: str) -> bool:
         """Whether a member whose suspension has run out may work again."""
         return True
-
-    def may_accuse(self, sender: str) -> bool:
-        """Deprecated: `judge.hear` decides whether a member's refusal of values counts against its neighbour."""
-        deprecated("RoundKind.may_accuse")
-        return not is_contributor(self._context, sender)

@@ -12,12 +12,13 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.core.effects import Failed, Notify, Send
-from actors.steps.core.setup import LostStagePolicy, StepSetup
+from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.state_transfer.messages import ChunkUnavailable, TransferKind
 from sharding.config import AveragingConfig
+from sharding.train_config import LostStagePolicy
 from tests.actors.steps.support.parts import SETUP, STEP, context, voters, wanted, way
 
 MESSAGE = ChunkUnavailable(TransferKind.STATE, 1)

@@ -10,7 +10,6 @@ from actors.run_events.planning import RollbackProposed
 from actors.steps.consensus.decision import Decision, MemberReport, UnusableCheckpoint
 from actors.steps.core.effects import Failed, ListCheckpoints
 from actors.steps.core.events import CheckpointsListed
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.planning.member_reports import MemberReports
@@ -18,6 +17,7 @@ from actors.steps.view_change.empty_stages import stand_in
 from actors.steps.view_change.lost_stage import LostStageWatch, StartFailure
 from actors.steps.view_change.rollback import NoRollback
 from sharding.config import LayoutConfig
+from sharding.train_config import LostStagePolicy
 from tests.actors.steps.support.builders import (
     context_of,
     decision_of,

@@ -1,6 +1,6 @@
 """Small open runs for `OpenRunWorld`, whose bytes and seconds are given instead of planned."""
 
-from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
+from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.useful_uplink import MBIT
 from benchmarks.open.open_run import OpenRun, ShardSeconds, StageSizes
 from orchestrator.config.run_config import RunConfig
@@ -8,6 +8,7 @@ from orchestrator.planning.machines.participant import Lab, PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
 from sharding.config import AveragingConfig, LayoutConfig
+from sharding.train_config import LostStagePolicy
 from tests.worlds.steps.world import step_setup
 
 CARD_FLOPS = 4e12

@@ -12,7 +12,7 @@ from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.core import effects
 from actors.steps.core.arrays import digest
-from actors.steps.core.setup import ConsensusConfig, LostStagePolicy
+from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.useful_uplink import MBIT
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds import replica_round
@@ -20,6 +20,7 @@ from actors.steps.routing.connected_workers import disconnected
 from benchmarks.open.world import OpenRunWorld
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
+from sharding.train_config import LostStagePolicy
 from tests.actors.steps.worlds.small_runs import home, small_run
 from tests.actors.steps.worlds.test_flowing_rounds import Homes, workers
 

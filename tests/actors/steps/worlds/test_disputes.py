@@ -13,9 +13,9 @@ from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.core.arrays import digest
 from actors.steps.core.effects import ApplyUpdate, Notify, Send
-from actors.steps.core.setup import LostStagePolicy
 from orchestrator.testing.steps.exact_model import NOISE
 from orchestrator.testing.trace import Trace
+from sharding.train_config import LostStagePolicy
 from tests.worlds.steps.seeds import SETTLE_S
 from tests.worlds.steps.world import StepWorld
 

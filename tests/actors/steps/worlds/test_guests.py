@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from actors.steps.core import events
-from actors.steps.core.setup import LostStagePolicy
 from orchestrator.testing.faults import WorldFault
+from sharding.train_config import LostStagePolicy
 from tests.actors.steps.worlds.guests import GuestWorld
 from tests.effort import some_seeds
 

@@ -11,11 +11,12 @@ import pytest
 from actors.steps.checks.messages import CheckRequest
 from actors.steps.consensus.decision import Decision
 from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup
+from actors.steps.core.setup import ConsensusConfig, StepSetup
 from actors.steps.pipeline.messages import Forward
 from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, StateOffer, StateRequest, TransferKind
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig, LayoutConfig
+from sharding.train_config import LostStagePolicy
 from tests.worlds.steps.world import StepWorld
 
 HOLDERS = {"s0h0", "s0h1"}

@@ -12,11 +12,11 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accept, Prepare, Promise
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.timeline import plausible_rollbacks, rollback_error, step_id, timeline_of
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.trace import Trace, Violation
+from sharding.train_config import LostStagePolicy
 from tests.effort import some_seeds
 from tests.worlds.steps import seeds as step_seeds
 from tests.worlds.steps.world import StepWorld

@@ -12,11 +12,11 @@ import pytest
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.core import effects, events
-from actors.steps.core.setup import ScheduleName
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from sharding.config import AveragingConfig
 from sharding.plan.codec_steps import CodecSteps
+from sharding.train_config import ScheduleName
 from tests.actors.steps.worlds.guests import GuestWorld
 from tests.effort import by_effort, some_seeds
 from tests.worlds.lies import seeds as lie_seeds

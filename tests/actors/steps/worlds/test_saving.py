@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from actors.steps.core import effects
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.durability.checkpoint_progress import CheckpointProgress
 from actors.steps.durability.part_writing import PartWriting
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.trace import Trace, Violation
+from sharding.train_config import LostStagePolicy
 from tests.effort import by_effort, some_seeds
 from tests.worlds.steps.world import StepWorld
 

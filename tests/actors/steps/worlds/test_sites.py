@@ -10,11 +10,11 @@ import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.core import effects
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.useful_uplink import MBIT
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds.flowing.sharing import sharing_of
 from benchmarks.open.world import OpenRunWorld
+from sharding.train_config import LostStagePolicy
 from tests.actors.steps.worlds.small_runs import home, small_run
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes, workers
 
@@ -49,7 +49,7 @@ class Sites(Homes):
 
     def parts(self):
         """Return what the leader has ordered for the first stage."""
-        return self.leader.core._leader.flow.led.averages[0]
+        return self.leader.core._leader._kinds.flowing.memory.led.averages[0]
 
 
 def is_sum(send):
@@ -131,7 +131,7 @@ def test_an_owner_is_blamed_for_its_sums_and_not_the_holder_that_passes_them_on(
 def test_a_ban_on_adding_that_is_only_a_guess_expires():
     world = Sites()
     world.choose_an_owner()
-    world.leader.core._leader.flow.standings.adding_nothing[world.home.peer] = 1
+    world.leader.core._leader._kinds.flowing.memory.standings.adding_nothing[world.home.peer] = 1
     adds = []
     for _ in range(3):
         world.until(lambda: world.is_averaging)
@@ -177,7 +177,7 @@ def test_an_average_does_not_wait_for_a_home_whose_downlink_is_thin():
 def test_one_slow_home_lowers_no_rate_of_the_lab_and_one_that_claims_next_to_nothing_stands_by():
     world = timed([home(20)] * 5, 1000, 1000, rounds=1)
     context = world.leader.core.context
-    memory = world.leader.core._leader.flow
+    memory = world.leader.core._leader._kinds.flowing.memory
     rates = memory.site_rates.of("site-lab", 0, 0.0)
     before = [rate.believed for rate in rates]
     clean_s = world.profiles[-1].average_s

@@ -5,9 +5,9 @@ from collections import defaultdict
 import pytest
 
 from actors.steps.core import effects, events
-from actors.steps.core.setup import LostStagePolicy
 from actors.steps.durability.messages import StillSaving
 from orchestrator.testing.faults import WorldFault
+from sharding.train_config import LostStagePolicy
 from tests.worlds.steps.world import StepWorld
 
 INTERVAL = 2

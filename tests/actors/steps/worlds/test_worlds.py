@@ -15,7 +15,6 @@ from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Promise
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.core import effects, events
-from actors.steps.core.setup import ScheduleName
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.shard_queue import ShardQueue
@@ -24,6 +23,7 @@ from actors.steps.rounds.exact.planner import Planner
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from orchestrator.testing.trace import Trace, Violation
+from sharding.train_config import ScheduleName
 from tests.actors.steps.worlds.repairs import out_of_range
 from tests.actors.steps.worlds.stories import OnlyTheLeaderKnows, Story, Stray
 from tests.effort import by_effort, some_seeds

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import io
 import json
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -43,14 +42,6 @@ def test_stages_with_a_cache_each_compute_the_logits_of_the_whole_text():
                 x = stage(x, cache)
             found.append(x)
         torch.testing.assert_close(torch.cat(found, 1), whole_model(model, 0)(ids), atol=1e-5, rtol=0)
-
-
-def test_tokens_are_drawn_from_the_top_p_at_the_temperature():
-    sampling, logits = Sampling(temperature=2.0, top_p=0.7, seed=0), 2 * torch.tensor([0.15, 0.5, 0.05, 0.3]).log()
-    generator = sampling.generator()
-    drawn = Counter(sampling.choose(logits, generator) for _ in range(2000))
-    assert set(drawn) == {1, 3}
-    assert drawn[1] / 2000 == pytest.approx(0.5 / 0.8, abs=0.03)
 
 
 def test_text_comes_in_whole_characters_without_control_codes():

@@ -20,13 +20,13 @@ from orchestrator.artifacts.trustee import sealed_run
 from orchestrator.artifacts.trustee.key_folder import KeyFolder, TrusteeError, own_public_key, played_keys
 from orchestrator.artifacts.trustee.sealed_run import announce, readers, without_driver
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.cli.joining.join import joining_config, prepare
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.features.common_store import CommonStore
+from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.guest_store import store_settings, with_store_if_there
 from orchestrator.run.participants.invitations import read_founding, write_invitation

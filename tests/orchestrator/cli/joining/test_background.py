@@ -18,11 +18,12 @@ from rich.console import Console
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, Allowance
 from actors.limits.config import LimitsConfig
 from actors.participant.process_lifetime import ProcessLifetime
+from actors.participant.storage.state_dir import joined_folder
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.joining import background
 from orchestrator.run.joining.background import Waiting, comes_back, service_unit
-from orchestrator.run.local.join_lock import joined_folder, only_join
+from orchestrator.run.local.join_lock import only_join
 
 
 @pytest.fixture(autouse=True)

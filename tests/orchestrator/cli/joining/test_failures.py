@@ -27,14 +27,15 @@ from actors.transport.security.tls import server_context
 from actors.transport.security.vouchers import Voucher, install_renewal, renewal_for
 from actors.transport.wire.errors import IdentityError
 from actors.transport.wire.schema import Lane
-from checkpoint.storage.user_folders import UnusableFolderError
-from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, prepare
+from checkpoint.storage.written_paths import UnusableFolderError
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.doctor import greeting
 from orchestrator.run.doctor.greeting import check_reachable
+from orchestrator.run.joining.ticket_config import greeter, is_renewed, joining_config, prepare
 from orchestrator.run.participants.invitations import RunData
-from orchestrator.run.participants.tickets import PREFIX, Ticket
+from orchestrator.run.participants.pasted_ticket import PREFIX
+from orchestrator.run.participants.tickets import Ticket
 from tests.actors.transport.helpers import made_days_ago
 
 HELLO = Hello(PROTOCOL, "0.1.0", "a-run", Lane.CONTROL, "calm-crane", "s", 0, "")

@@ -16,7 +16,6 @@ from checkpoint.kept import has_wish
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.consent import pending_requests
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.life.events import RunEnded
 from orchestrator.club.member_page.access import OWN_KEY, key_path
 from orchestrator.club.member_page.command_routes import KINDS, CommandRoutes
 from orchestrator.club.member_page.jobs import Jobs
@@ -24,6 +23,7 @@ from orchestrator.club.versions.contributions import Contributions
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
+from orchestrator.run.joining.role import RunEnded
 from tessera import club_system
 from tests.orchestrator.club.homes import copy_kept_files
 from tests.orchestrator.club.member_page.conftest import opened

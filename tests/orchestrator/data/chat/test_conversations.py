@@ -10,13 +10,13 @@ import pytest
 from rich.console import Console
 
 from actors.interface.counted_tokens import plain_ids
-from actors.steps.core.setup import TrainConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import conversation_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.preparation.resolve import resolve_data
+from sharding.train_config import TrainConfig
 from tests.orchestrator.data.corpus.test_formats import parquet
 
 TRAIN = TrainConfig(seq_len=80, microbatch_size=2, num_microbatches=3, validation_microbatches=2)

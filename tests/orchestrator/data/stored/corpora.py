@@ -9,7 +9,8 @@ import numpy as np
 
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
-from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.data.samples.microbatches import FirstSample
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.shard_writer import write_shards
 
 BPE = ["data.tokenizer=bpe", "data.vocab_size=300"]

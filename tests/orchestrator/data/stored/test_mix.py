@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from orchestrator.config.loading import as_yaml, from_yaml
+from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.mix import shares_of, turn
-from orchestrator.data.samples.source import FirstSample
 from orchestrator.data.stored.shard_writer import write_shards
 from orchestrator.run.participants.run_settings import may_share, shared_settings, with_own_source
 from orchestrator.run.preparation.data_summary import beginning, data_lines

@@ -11,13 +11,13 @@ import pytest
 
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.saved_tokenizer import load_tokenizer, save_tokenizer
-from orchestrator.cli.joining.join import with_corpus_if_there
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.data.errors import DataError
 from orchestrator.data.stored import place
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 from orchestrator.run.checkpoints.held_out import save_held_out
+from orchestrator.run.joining.ticket_config import with_corpus_if_there
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.resolve import resolve_data
 from tests.orchestrator.data.stored.corpora import (

@@ -14,8 +14,8 @@ from orchestrator.cli.main import main
 from orchestrator.club.folder.host_record import Training
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.installation.install_line import install_command
-from orchestrator.run.joining.packages import INSTALLER, install_needed
-from sharding.packages import TORCH, torch_command
+from orchestrator.run.joining.packages import install_needed
+from sharding.packages import INSTALLER, TORCH, torch_command
 
 
 def program(path, text):

@@ -16,7 +16,8 @@ import grpc
 import pytest
 
 from orchestrator.run.cluster import connection
-from orchestrator.run.cluster.connection import CLUSTER_ID_METHOD, ClusterUnreachableError, connect_to_ray
+from orchestrator.run.cluster.address import ClusterUnreachableError
+from orchestrator.run.cluster.connection import CLUSTER_ID_METHOD, connect_to_ray
 
 
 @pytest.fixture(autouse=True)

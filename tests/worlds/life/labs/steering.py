@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from orchestrator.cli.club_rules import exchange_mail, send_mail
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.people.setting_requests import SettingRequests
+from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.run.control.setting_orders import given_values
 from tests.worlds.life.labs.login_node import on_login_node
 from tests.worlds.life.labs.story import LabsStory

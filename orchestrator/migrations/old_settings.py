@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from orchestrator.config.run_config import ConfigError
 from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 
 _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\{oc\.select:))[\w.]+(?=[},])")
@@ -26,18 +25,14 @@ class OldSettings:
         """Whether a setting has an old name or value, so that the config was written for that release."""
         return bool(self._changes)
 
-    def renamed(self, given: Mapping[str, Any], source: str) -> dict[str, Any]:
-        """Return the settings of one source with their new names. Raises ConfigError if two names of one differ."""
+    def renamed(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the settings of one source with their new names."""
         found: dict[str, Any] = {}
         self._retired |= given.keys() & RETIRED.keys()
         for key, value in given.items():
             if key in RETIRED:
                 continue
             new = self._new_name(key)
-            if new != key and str(given.get(new, value)) != str(value):
-                raise ConfigError(
-                    f"{source} has {key}={value} and {new}={given[new]}, two names of one setting. Remove {key}."
-                )
             found[new] = _REFERENCE.sub(lambda one: self._new_name(one[0]), value) if type(value) is str else value
         return found
 
@@ -99,13 +94,3 @@ def _number(value: Any) -> float:
 
 def _is_emulated(key: str, value: Any) -> bool:
     return key.startswith("emulate.") and bool(value) and _number(value) != 0
-
-
-def renamed_arguments(arguments: Iterable[str]) -> tuple[list[str], str]:
-    """Return `key=value` arguments with their new names, and the warning; for programs that add settings to them."""
-    old = OldSettings()
-    found = []
-    for argument in arguments:
-        key, equals, value = argument.partition("=")
-        found += [f"{new}{equals}{text}" for new, text in old.renamed({key: value}, "").items()]
-    return found, old.warning()

@@ -1,1 +1,0 @@
-"""What only programs of earlier releases use. `checkpoint/compat/moved.py` leads their names here."""

@@ -1,1 +1,0 @@
-"""What only programs of earlier releases use."""
