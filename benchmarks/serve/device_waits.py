@@ -13,10 +13,11 @@ def waits_of_a_batch(gpu: PretendedGpu, sequences: int = 32) -> tuple[int, int]:
     """Return the most waits and operations of either of two stages, for answers with all options of sampling."""
     from sharding.config import ModelConfig
     from sharding.engine.engine import EngineSpec
-    from sharding.generation.batch import Batch, BatchResult, NewSequence, SamplingRule
+    from sharding.generation.batch import Batch, BatchResult, NewSequence
     from sharding.generation.engine import ServingEngine
     from sharding.local_config import LocalConfig
     from sharding.plan.partition import partition
+    from sharding.sampling.rule import SamplingRule
 
     model = ModelConfig(vocab_size=96, hidden_size=32, num_layers=2, num_heads=4, num_kv_heads=2, intermediate_size=32)
     specs = [EngineSpec(model=model, stage=stage, local=LocalConfig(device="cuda")) for stage in partition(model, 2)]

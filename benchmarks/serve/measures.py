@@ -43,12 +43,12 @@ from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.device_choice import prepare_device
-from sharding.generation.batch import SamplingRule
 from sharding.generation.drafting import load_draft_model
 from sharding.generation.products import Product
 from sharding.local_config import LocalConfig
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
+from sharding.sampling.rule import SamplingRule
 from sharding.sampling.token_choice import choose_tokens
 
 T = TypeVar("T")

@@ -5,7 +5,6 @@ Legend: R rows (the tokens of all pieces, one piece after the other), W channels
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,60 +15,18 @@ import numpy.typing as npt
 from sharding.config import ModelConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import StageSpec
-from sharding.sampling_options import SamplingOptions
+from sharding.sampling.rule import SamplingRule, Score
 
 Array = npt.NDArray[Any]
 
-# In the place of a token: after a piece that does not end its prompt, and if the logits are not finite.
 NO_TOKEN = -1
-NOT_FINITE = -2
-
+"""The value that takes the place of a token after a piece that does not end its prompt. See also `NOT_FINITE`."""
 NO_MATCH = -3
 """The value that takes the place of a token, if the answer's grammar cannot be followed."""
-SEEDS = 1 << 63
 BLOCK = 32
 """A cache grows by this many tokens at a time."""
 CODEC_BLOCK = 64
 """This many neighbouring values of a quantised row share a range and an offset."""
-_ADDED = {"omit_default": True}
-"""Such a field stays out of messages while it has its default, because the previous level does not know it."""
-
-
-@dataclass(frozen=True)
-class SamplingRule:
-    """How the tokens of one answer are chosen."""
-
-    temperature: float = 0.0
-    top_p: float = 1.0
-    top_k: int = 0
-    seed: int = 0
-    min_p: float = field(default=0.0, metadata=_ADDED)
-    """A token needs this share of the likeliest one's probability (Nguyen et al., arXiv 2407.01082)."""
-    frequency_penalty: float = field(default=0.0, metadata=_ADDED)
-    """It is subtracted from a token's logit for each time that the answer has the token."""
-    presence_penalty: float = field(default=0.0, metadata=_ADDED)
-    """The penalty that is subtracted once if the answer has the token."""
-    repetition_penalty: float = field(default=1.0, metadata=_ADDED)
-    """It divides the positive logits of the tokens in prompt and answer, and multiplies the negative ones."""
-    repetition_window: int = field(default=0, metadata=_ADDED)
-    """`repetition_penalty` looks at this many of the last tokens, and with 0 at all."""
-    bias: tuple[tuple[int, float], ...] = field(default=(), metadata=_ADDED)
-    """Token ids, each with what is added to its logit."""
-
-    @property
-    def changes_logits(self) -> bool:
-        """Whether it has a penalty or a bias."""
-        return bool(self.frequency_penalty or self.presence_penalty or self.repetition_penalty != 1 or self.bias)
-
-
-@dataclass(frozen=True)
-class Score:
-    """How likely the model finds one token after those before it."""
-
-    logprob: float
-    is_likeliest: bool
-    alternatives: tuple[tuple[int, float], ...] = ()
-    """The likeliest ids at its position, each with its log-probability."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +39,7 @@ class NewSequence:
     """A token is chosen after the last of them, and after each later one."""
     capacity: int
     """Tokens that it will have at most."""
-    rule: SamplingRule = SamplingRule()
+    rule: SamplingRule = field(default_factory=SamplingRule)
     source: int | None = None
     """The slot whose cache has the tokens before its first piece. It is copied, unless it is this slot itself."""
     answered: int = 0
@@ -153,28 +110,6 @@ class BatchResult:
 
 
 Computed = Array | BatchResult
-
-
-def seed_of(given: int | None, choice: int = 0) -> int:
-    """Return the seed of an answer, or of a further choice. None, and -1 as in llama.cpp, give a random one."""
-    return secrets.randbelow(SEEDS) if given is None or given == -1 else (given + choice) % SEEDS
-
-
-def rule_for(options: SamplingOptions, choice: int = 0) -> SamplingRule:
-    """Return the rule for an answer, or for a further choice. Without a seed, each call gives another one."""
-    penalty = options.repetition_penalty if options.repeat_last_n else 1.0
-    return SamplingRule(
-        temperature=options.temperature if options.top_p else 0.0,
-        top_p=options.top_p or 1.0,
-        top_k=max(0, options.top_k),
-        seed=seed_of(options.seed, choice),
-        min_p=options.min_p,
-        frequency_penalty=options.frequency_penalty,
-        presence_penalty=options.presence_penalty,
-        repetition_penalty=penalty,
-        repetition_window=0 if penalty == 1 else max(0, options.repeat_last_n),
-        bias=tuple((int(token), bias) for token, bias in options.logit_bias.items()),
-    )
 
 
 def blocks_for(tokens: int) -> int:

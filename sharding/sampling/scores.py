@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from sharding.generation.batch import Score
+from sharding.sampling.rule import Score
 
 SCORED_ROWS = 64
 """This many rows have their logits at the same time."""

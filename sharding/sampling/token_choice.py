@@ -18,15 +18,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 from torch.nn import functional
 
 from sharding.accelerators import accelerator
 from sharding.codecs.shared_memory import on_device
-from sharding.generation.batch import NOT_FINITE, Array, SamplingRule
+from sharding.sampling.rule import NOT_FINITE, SamplingRule
+
+Array = npt.NDArray[Any]
 
 GROUP = 128
 LOWEST_TEMPERATURE = 1e-20

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from actors.interface.tallies import OwnTallies
+from actors.inference.accounting.own_tallies import OwnTallies
 from actors.steps.core import effects
 from actors.steps.durability.messages import CheckpointAnnounced
 from benchmarks import months

@@ -16,9 +16,10 @@ from actors.inference.accounting.messages import (
     VocabularyOffer,
     VocabularyWanted,
 )
+from actors.inference.accounting.own_tallies import OwnTallies
 from actors.inference.accounting.vocabulary_transfer import VocabularyTransfer
 from actors.inference.serving.requests import RouteEnded
-from actors.interface.tallies import OwnTallies, Tally, TallyBook
+from actors.interface.tallies import Tally, TallyBook
 from actors.steps.consensus.proof import Signatures
 from actors.steps.core import events
 from actors.steps.core.effects import Send

@@ -42,7 +42,8 @@ from actors.inference.serving.requests import (
 from actors.inference.serving.route_choice import DOUBLING_ROUTES, fastest_route
 from actors.steps.consensus.timeline import step_of
 from actors.steps.schema.digest import digest
-from sharding.generation.batch import BLOCK, NO_MATCH, NO_TOKEN, NOT_FINITE, Score
+from sharding.generation.batch import BLOCK, NO_MATCH, NO_TOKEN
+from sharding.sampling.rule import NOT_FINITE, Score
 
 GRACE_TICKS = 2
 """The ticks for which a request that has a route waits for replicas that may offer a better one."""

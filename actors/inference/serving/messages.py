@@ -18,7 +18,7 @@ from typing import ClassVar
 from actors.inference.serving.requests import Ending, Finish, RouteEnded
 from actors.steps.consensus.timeline import step_of
 from actors.steps.schema.message import ADDED, Channel
-from sharding.generation.batch import SamplingRule, Score
+from sharding.sampling.rule import SamplingRule, Score
 
 PIECE = 256
 """Tokens of a prompt that are computed together. With more, other answers wait for longer; with fewer, a prompt needs

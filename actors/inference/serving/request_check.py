@@ -12,7 +12,6 @@ from actors.inference.serving.context import ServingSetup
 from actors.inference.serving.grants import MAX_GRANT
 from actors.inference.serving.messages import OpenRoute
 from actors.inference.serving.requests import (
-    MAX_ACCOUNT,
     MAX_ALTERNATIVES,
     MAX_BIASES,
     MAX_END_IDS,
@@ -21,7 +20,9 @@ from actors.inference.serving.requests import (
     RefusedError,
     Request,
 )
-from sharding.generation.batch import Array, SamplingRule
+from actors.interface.tallies import MAX_ACCOUNT
+from sharding.generation.batch import Array
+from sharding.sampling.rule import SamplingRule
 
 
 def rule_of(request: Request) -> SamplingRule:

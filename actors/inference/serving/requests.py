@@ -7,11 +7,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
-from sharding.generation.batch import Score
+from sharding.sampling.rule import Score
 
 MAX_END_IDS = 64
-MAX_ACCOUNT = 64
-"""Characters of an account id."""
 MAX_GRAMMAR = 128 << 10
 """The maximum size of a grammar, in bytes."""
 MAX_ALTERNATIVES = 20

@@ -22,7 +22,8 @@ from actors.inference.serving.messages import (
 )
 from actors.inference.serving.request_check import wrong_extensions, wrong_options
 from actors.interface.serve_config import MAX_OTHERS
-from sharding.generation.batch import NO_MATCH, NO_TOKEN, NOT_FINITE
+from sharding.generation.batch import NO_MATCH, NO_TOKEN
+from sharding.sampling.rule import NOT_FINITE
 
 
 def wrong_request(request: StatusRequest) -> str:

@@ -9,7 +9,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from actors.inference.accounting.key_list import KeyList
-from actors.inference.serving.requests import MAX_ACCOUNT, Reason
+from actors.inference.serving.requests import Reason
+from actors.interface.tallies import MAX_ACCOUNT
 from actors.transport.security.identity import Owner
 from orchestrator.inference.answering.participant_calls import Actors, answer_of
 from orchestrator.inference.gateway.errors import ApiError

@@ -11,7 +11,7 @@ from pathlib import Path
 from rich.console import Console
 
 from actors.inference.serving.grants import LARGEST_SHARE, MAX_GRANT, Grant
-from actors.inference.serving.requests import MAX_ACCOUNT
+from actors.interface.tallies import MAX_ACCOUNT
 from checkpoint.load import load_keys
 from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.atomic_file import atomic_write

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from actors.inference.serving.requests import Reason, RefusedError, Request, ServedModel, Update
 from orchestrator.inference.gateway.answer_text import AnswerText
-from sharding.generation.batch import Score
+from sharding.sampling.rule import Score
 
 if TYPE_CHECKING:
     from orchestrator.artifacts.export.generation import TextModel

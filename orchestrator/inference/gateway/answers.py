@@ -29,7 +29,7 @@ from orchestrator.inference.gateway.logprobs import ScoredToken
 from orchestrator.inference.gateway.schemas import grammar_of, pushes_into_reasoning, with_reasoning
 from orchestrator.inference.gateway.tool_calls import ToolCall
 from orchestrator.inference.gateway.vocabulary import Vocabulary
-from sharding.generation.batch import Score, rule_for
+from sharding.sampling.rule import Score, rule_for
 
 # Of an answer, unless the client says. The first is OpenAI's.
 COMPLETION_TOKENS = 16

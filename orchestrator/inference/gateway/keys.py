@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from actors.inference.accounting.key_list import MAX_KEYS, PREFIX
-from actors.inference.serving.requests import MAX_ACCOUNT
+from actors.interface.tallies import MAX_ACCOUNT
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock

@@ -14,7 +14,7 @@ import msgpack
 from actors.inference.gateway_socket import MAX_MESSAGE, GatewayAccess, Word, unpacker
 from actors.inference.serving.requests import Finish, Hop, Reason, RefusedError, Request, ServingState, Update
 from actors.steps.consensus.timeline import step_of
-from sharding.generation.batch import Score
+from sharding.sampling.rule import Score
 
 # Time for the first participant to say where it listens, and then for the others.
 ANSWER_S = 10.0

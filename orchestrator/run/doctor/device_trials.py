@@ -39,7 +39,7 @@ from sharding.config import AveragingConfig, CodecConfig, ModelConfig, Optimizer
 from sharding.devices import UnusableGpuError
 from sharding.engine.device_choice import choose_device, is_out_of_memory
 from sharding.engine.engine import EngineSpec, StageEngine
-from sharding.generation.batch import Batch, NewSequence, SamplingRule
+from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.local_config import ComputeType, LocalConfig
 from sharding.model.stage import whole_model
@@ -49,6 +49,7 @@ from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.names import hub_name
 from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
+from sharding.sampling.rule import SamplingRule
 from sharding.sections import Sections
 
 MODEL = ModelConfig(vocab_size=251, hidden_size=128, num_layers=2, num_heads=4, num_kv_heads=2, intermediate_size=192)

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.generation.batch import NOT_FINITE, SamplingRule
 from sharding.generation.copies import CommitCopies
 from sharding.local_config import LocalConfig
+from sharding.sampling.rule import NOT_FINITE, SamplingRule
 from sharding.sampling.token_choice import choose_tokens
 from tests.sharding.generation.pipeline import answers, plain_answers, prompts_for, serving_engines
 from tests.sharding.support.engines import build_engine

@@ -10,12 +10,13 @@ import torch
 from transformers.generation import logits_process
 
 from actors.inference.serving.requests import Reason, Request
-from sharding.generation.batch import NOT_FINITE, Batch, NewSequence, SamplingRule
+from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.drafting import Drafting
 from sharding.generation.products import Product
 from sharding.generation.row_codec import decode_rows, encode_rows
 from sharding.generation.weights import Projection
 from sharding.local_config import LocalConfig
+from sharding.sampling.rule import NOT_FINITE, SamplingRule
 from sharding.sampling.token_choice import choose_tokens, chosen_together, penalize
 from tests.actors.inference.serving.engine_world import EngineWorld
 from tests.orchestrator.inference.gateway.support import marked_vocabulary

@@ -8,10 +8,11 @@ import pytest
 from benchmarks.serve.device_waits import waits_of_a_batch
 from sharding.config import ModelConfig
 from sharding.engine.engine import EngineSpec, StageEngine
-from sharding.generation.batch import Batch, NewSequence, SamplingRule
+from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.copies import CommitCopies
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
+from sharding.sampling.rule import SamplingRule
 from tests.sharding.generation.pipeline import answers, plain_answers, prompts_for, serving_engines
 from tests.sharding.gpu.processes import on_gpus
 

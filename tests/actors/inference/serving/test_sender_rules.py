@@ -25,7 +25,7 @@ from actors.messaging.tensor_admission import TensorAdmission
 from actors.steps.core.events import Received
 from actors.transport.wire.values import TensorSpec
 from orchestrator.testing.runtime.numpy_model import base_spec
-from sharding.generation.batch import SamplingRule
+from sharding.sampling.rule import SamplingRule
 from tests.actors.inference.serving.world import VOCAB, World, expected
 
 ROUTE = ("s0r0", "s1r0", "s2r0")

@@ -19,7 +19,8 @@ from actors.messaging.registry import build_registry
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.core import effects, events
 from actors.transport.wire.levels import NEWEST_LEVEL
-from sharding.generation.batch import BLOCK, NO_TOKEN, BatchResult, Score, blocks_for
+from sharding.generation.batch import BLOCK, NO_TOKEN, BatchResult, blocks_for
+from sharding.sampling.rule import Score
 
 REGISTRY, VOCAB, BATCH_S, NOTICE_S = build_registry(), 1000, 0.02, 0.2
 

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from actors.inference.accounting.own_tallies import OwnTallies
 from actors.inference.serving.requests import Ending, RouteEnded
 from actors.interface.status import Event
-from actors.interface.tallies import OwnTallies
 from actors.run_events.checks import WorkDisputed
 from actors.run_events.membership import InvitationRevoked
 from actors.steps.consensus.decision import Decision

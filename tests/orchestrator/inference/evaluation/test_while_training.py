@@ -15,7 +15,7 @@ from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.inference.evaluation.while_training import score
 from orchestrator.inference.gateway.vocabulary import Vocabulary
 from orchestrator.run.features.evaluations import Job
-from sharding.generation.batch import Score
+from sharding.sampling.rule import Score
 
 
 class Stages:

@@ -15,8 +15,8 @@ from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.logprobs import chat_logprobs
 from orchestrator.inference.gateway.schemas import grammar_of
 from sharding.generation import grammars
-from sharding.generation.batch import Score
 from sharding.generation.grammars import Constraint, Grammars, grammar_tokenizer
+from sharding.sampling.rule import Score
 from tests.orchestrator.inference.gateway.support import Stages, marked_vocabulary, serving
 from tests.orchestrator.inference.gateway.test_written_calls import FAMILIES, template_of
 
