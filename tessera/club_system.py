@@ -80,7 +80,7 @@ class ThisMachine(ProcessSystem, CommandSystem):
     def command(self, folder: Path, config: RunConfig, console: Console) -> Iterator[None]:
         """Catch signals and serve the member's page while the block lasts."""
         page = MemberPage(folder, config, console, announces=not self.is_restarted, hand_over=self._hand_over(folder))
-        notify = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        notify = console.print
         idle_limit = idle_limited(folder.parent.name, partial(self._idle_state, folder, config.mesh), notify)
         try:
             with self._signals(), idle_limit, _quiet_handshakes(config), page as self._page:
@@ -91,7 +91,7 @@ class ThisMachine(ProcessSystem, CommandSystem):
             raise
         except (ValueError, OSError) as error:  # the club may have changed since the page has checked this command
             if self._before:
-                console.print(f"{error} The club goes on as before.", highlight=False, markup=False, soft_wrap=True)
+                console.print(f"{error} The club goes on as before.")
                 finish_output(console)
                 start_other(self._before)
             raise
@@ -110,7 +110,7 @@ class ThisMachine(ProcessSystem, CommandSystem):
 
     def _start_next(self, console: Console) -> None:
         if self._next and not INTERRUPTED.is_set():
-            console.print("This command starts again, to do what you have asked for on your page.", highlight=False)
+            console.print("This command starts again, to do what you have asked for on your page.")
             finish_output(console)
             unchanged = takewhile(lambda one: not one.startswith(VERSION_FLAGS), self._next)
             os.environ[COMMAND_BEFORE] = json.dumps(list(unchanged))
@@ -122,7 +122,7 @@ class ThisMachine(ProcessSystem, CommandSystem):
         run = self._new_run(kind, config, console)
         self._running = run.watcher
         self._mesh = config.mesh
-        notify = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        notify = console.print
 
         def keep_notes(started: RunConfig, report: Path, telemetry: Telemetry) -> None:
             telemetry.add("the note for `tessera status`", lambda: ProgressNotes(started, report, notify))

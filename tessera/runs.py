@@ -74,7 +74,7 @@ def run(
     is_local = command != "train" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
     starts_cluster = is_local or config.ray.address == SLURM
     for note in unused_by_command(command, config, starts_cluster=starts_cluster):
-        console.print(note.line, highlight=False, markup=False, soft_wrap=True)
+        console.print(note.line)
     if command == "reference":
         from orchestrator.run.reference.command import run_reference_command
 
@@ -113,7 +113,7 @@ def run_command(
         if not (config.checkpoint.resume and config.checkpoint.url) and config.ray.address != SLURM:
             raise
         # A scheduler repeats the command, and the run may have finished between two attempts.
-        console.print(f"There is nothing left to train. {error}", highlight=False, markup=False, soft_wrap=True)
+        console.print(f"There is nothing left to train. {error}")
         return 0
     return job_exit_code(code, run_continues=watcher.telemetry is not None and watcher.telemetry.run_continues)
 

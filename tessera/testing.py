@@ -139,15 +139,14 @@ def _run(
             results.append(news)
 
     with borrowed_process(), in_this_process():
-        from rich.console import Console
-
+        from orchestrator.environment.output.console import PlainConsole
         from tessera.runs import Watcher
 
         watcher = Watcher(listed, keep_result)
         try:
             config = _prepared(**settings)
             listed.add(map(named_callback, config.telemetry.callbacks))
-            code = train(config, Console(quiet=not progress), watcher.watch)
+            code = train(config, PlainConsole(quiet=not progress), watcher.watch)
         except ValueError as error:
             if watcher.telemetry is not None or isinstance(error, ConfigError):  # the run has begun
                 raise

@@ -31,6 +31,7 @@ from orchestrator.config.job_files import check_outside_job, with_upload_hint
 from orchestrator.config.loading import as_settings, given_keys, paths_in_sources
 from orchestrator.config.paths import OF_A_RUN, REPORT
 from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.standard_streams import FILE_WIDTH
 from orchestrator.run.ending.own_process import prepare_own_process
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
@@ -242,7 +243,9 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     width, height = request["terminal"] or (FILE_WIDTH, None)
     file = cast(IO[str], caller)
     is_quiet = not request["progress"]
-    console = Console(file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet)
+    console = PlainConsole(
+        file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet
+    )
     command_line = _command_line(command, **settings)
     if options:
         code = _host(config, options, given, command_line, console, caller.watcher)

@@ -37,6 +37,7 @@ from orchestrator.cli.joining.join import How
 from orchestrator.club.remembered import remembered_join
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.messages import read_request
@@ -279,7 +280,7 @@ class DoorWorld:
         self._type(person, partial(remembered_join, "", []))
 
     def _type(self, person: Person, arguments: Callable[[], tuple[str, list[str]]]) -> None:
-        console = Console(file=person.terminal, width=1000)
+        console = PlainConsole(file=person.terminal, width=1000)
         system = _StrangersSystem(self, person)
 
         def command() -> None:

@@ -11,11 +11,10 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from rich.console import Console
-
 from actors.interface.clock import Clock
 from actors.participant.event_log import EventLog
 from benchmarks.soak.recorded_run import STEP_S, RecordedRun
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.run.monitoring.commit_order import CommitOrder
 from orchestrator.telemetry.report.report import Report
@@ -62,7 +61,7 @@ class Processes:
         report = Report("soak", "scripts/bench soak", clock=self._clock.wall)
         self._telemetry = Telemetry(report, clock=self._clock.wall)
         self._telemetry.add("report", lambda: Recorder(report, folder, clock=self._write_clock.monotonic))
-        self._telemetry.add("progress", lambda: make_progress("lines", Console(file=self._terminal)))
+        self._telemetry.add("progress", lambda: make_progress("lines", PlainConsole(file=self._terminal)))
         self._kept: list[str] = []
         self.held = {"participant": self._log, "driver": (self._order, self._telemetry), "control": self._kept}
         """What holds the state of each."""

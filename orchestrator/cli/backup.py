@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import shlex
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -38,9 +37,6 @@ def backup_command(file: str, console: Console, *, keys_only: bool = False) -> i
         "disk. `tessera restore` brings it back, also on another machine. It has no folder of a base model, and none "
         "of the files that a config names as its data. It also lacks a contributor's account, and the owner's key of a "
         "run that is not a club.",
-        highlight=False,
-        markup=False,
-        soft_wrap=True,
     )
     return 0
 
@@ -59,7 +55,7 @@ def restore_command(file: str, console: Console) -> int:
 
 
 def _tell(restored: backup.Restored, console: Console) -> None:
-    say = partial(console.print, highlight=False, markup=False, emoji=False, soft_wrap=True)
+    say = console.print
     for path in restored.mended:
         say(f"{path} was damaged, and is now as the backup has it.")
     if restored.keys:

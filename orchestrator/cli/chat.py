@@ -54,7 +54,7 @@ def converse(answer: Answer, system: str, console: Console) -> int:
     turns = first
     code = 0
     if sys.stdin.isatty():
-        console.print(HELP, style="dim", highlight=False)
+        console.print(HELP, style="dim")
     for line in questions():
         if line == "/new":
             turns = first

@@ -9,8 +9,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
 from actors.participant.stored_proofs import PROOF
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
@@ -46,7 +46,7 @@ def show_rights(url: str, *, as_json: bool, console: Console) -> int:
     else:
         found = {"saves": True, **vars(rights)}
         text = f"This machine can save sealed checkpoints there. {rights.risk or 'It cannot overwrite or delete them.'}"
-    console.print(json.dumps(found) if as_json else text, highlight=False, markup=False, soft_wrap=True)
+    console.print(json.dumps(found) if as_json else text)
     return 0 if found["saves"] else 1
 
 
@@ -89,28 +89,28 @@ def _with_proof(runs: StoredRuns, found: CatalogEntry, verify: bool) -> CatalogE
 def _print(found: list[CatalogEntry], url: str, verify: bool, console: Console) -> None:
     if not found:
         hint = f" {UPLOAD_HINT}" if uploaded_path(url) else ""
-        console.print(f"No checkpoint found at {url}.{hint}", highlight=False, markup=False)
+        console.print(f"No checkpoint found at {url}.{hint}")
         return
     table = Table(box=None, pad_edge=False)
     for name in ("commit", "state", "loss", "written, UTC", "stages", "size", "folder", "run"):
         table.add_column(name, justify="right" if name in ("commit", "loss", "size") else "left", no_wrap=name != "run")
     for one in found:
-        state = f"[{COLOURS[one.state]}]{one.state.value}[/]"
+        state = Text(one.state.value, COLOURS[one.state])
         table.add_row(str(one.id.commit), state, *_columns(one))
     console.print(table)
     for one in found:
         for problem in [UNFINISHED.format(one.id.folder)] if one.state is CheckpointState.UNFINISHED else one.problems:
-            console.print(escape(problem), highlight=False, soft_wrap=True)
+            console.print(problem)
     good = next((one for one in found if one.state is CheckpointState.GOOD), None)
     if good is None:
-        console.print("None of them is usable.", highlight=False)
+        console.print("None of them is usable.")
     else:
         check = "all checksums match" if verify else "all files exist (use --verify to check their content)"
-        console.print(f"Newest usable checkpoint: {good.id.folder}, {check}.", highlight=False, soft_wrap=True)
+        console.print(f"Newest usable checkpoint: {good.id.folder}, {check}.")
         if good.manifest is not None and (seal := good.manifest.seal) is not None:
             with contextlib.suppress(CheckpointError):  # its keys may have been dealt to other trustees since
                 seal = load_keys(Store.open(url), good.manifest).terms
-            console.print(f"It is sealed, and opens only with {seal.needed}.", highlight=False, soft_wrap=True)
+            console.print(f"It is sealed, and opens only with {seal.needed}.")
 
 
 def _columns(one: CatalogEntry) -> tuple[str, ...]:
@@ -121,7 +121,7 @@ def _columns(one: CatalogEntry) -> tuple[str, ...]:
     span = str(parts[0]) if len(parts) == 1 else f"{parts[0]}-{parts[-1]}"
     stages = f"{len(one.manifest.stages)} x {span}"
     loss = "" if one.manifest.loss is None else f"{one.manifest.loss:.4f}"
-    return loss, when, stages, _size(one.manifest.tensor_bytes), one.id.folder, escape(one.manifest.run)
+    return loss, when, stages, _size(one.manifest.tensor_bytes), one.id.folder, one.manifest.run
 
 
 def _size(count: float) -> str:

@@ -113,7 +113,7 @@ def _export(options: argparse.Namespace, console: Console) -> int:
     if options.withdraw:
         from orchestrator.artifacts.export.asking import withdraw_requests
 
-        console.print(withdraw_requests(options.checkpoints), markup=False, highlight=False, soft_wrap=True)
+        console.print(withdraw_requests(options.checkpoints))
         return 0
     from orchestrator.cli.export import export_command
 

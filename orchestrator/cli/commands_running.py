@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from functools import partial
 
 from rich.console import Console
 
@@ -98,7 +97,7 @@ def _leave(options: argparse.Namespace, console: Console) -> int:
     if options.for_good:
         from orchestrator.club.people.leaving import leave_for_good
 
-        leave_for_good(options.run, partial(console.print, markup=False, highlight=False, soft_wrap=True))
+        leave_for_good(options.run, console.print)
         return 0
     from orchestrator.cli.stop import leave_run
 

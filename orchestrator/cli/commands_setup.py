@@ -38,7 +38,7 @@ def _init(options: argparse.Namespace, console: Console) -> int:
     lines = [f"{use}:\n  {command}" for use, command in next_commands(folder)]
     first = f"The run configs are in {folder}/. Below, my-texts/ stands for a folder with your texts.\n"
     last = f"\nOn a cluster with Slurm, submit {folder / BATCH_SCRIPT.name}. Its first lines show how."
-    console.print("\n".join([first, *lines, last]), markup=False, highlight=False, soft_wrap=True)
+    console.print("\n".join([first, *lines, last]))
     return 0
 
 

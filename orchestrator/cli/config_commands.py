@@ -242,9 +242,9 @@ def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Cons
     config = sealed_for_sites(resolve_config(config, console), folder)
     members = write_invitation(config, folder, addresses, sites)
     for member in members:
-        console.print(f"{member.name}: stage {member.stage}, {member.address}", markup=False, highlight=False)
+        console.print(f"{member.name}: stage {member.stage}, {member.address}")
     if len(members) <= 3 * config.consensus.liars:
-        console.print(f"Warning: {too_few_voters(config.consensus.liars, len(members))}.", highlight=False)
+        console.print(f"Warning: {too_few_voters(config.consensus.liars, len(members))}.")
     for note in (*invitation_notes(config, members, sites), *invitation_readers(config)):
-        console.print(note, markup=False, highlight=False, soft_wrap=True)
+        console.print(note)
     return 0

@@ -66,7 +66,7 @@ def contribute_command(options: argparse.Namespace, console: Console) -> int:
 
 
 def _say(console: Console, line: str) -> None:
-    console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+    console.print(printable(line))
 
 
 @contextlib.contextmanager

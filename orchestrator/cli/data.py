@@ -12,6 +12,7 @@ from orchestrator.artifacts.export.text_stream import without_control_codes
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.preparation.data_preview import preview_lines
 from orchestrator.run.preparation.resolve import resolve_data
 
@@ -25,9 +26,9 @@ def data_command(config: RunConfig, options: argparse.Namespace, console: Consol
             raise ConfigError("--preview shows the files of the training data. Leave --json and --validation out.")
         for data, _ in config.data.sources():
             for line in preview_lines(data, options.samples):
-                console.print(without_control_codes(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+                console.print(without_control_codes(line))
         return 0
-    config = resolve_data(config, Console(stderr=True) if options.json else console)
+    config = resolve_data(config, PlainConsole(stderr=True) if options.json else console)
     # Packed rows do not see each other, and ordinary ones are not learned.
     source = OpenTokens(replace(config.data, packing=False, ordinary=[]), config.train)()
     found = source.description

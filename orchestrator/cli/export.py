@@ -31,7 +31,7 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
     check_folder(folder, overwrite=options.overwrite)
 
     def say(line: str) -> None:
-        console.print(without_control_codes(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+        console.print(without_control_codes(line))
 
     def export(saved: SavedModel) -> None:
         columns = TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TimeRemainingColumn()

@@ -39,7 +39,7 @@ def generate_command(options: argparse.Namespace, console: Console) -> int:
         nonlocal written
         for token in model.tokens(ids, most, sampling):
             if not written and console.is_terminal and not chat:
-                console.out(without_control_codes(prompt), style="dim", end="", highlight=False)
+                console.out(without_control_codes(prompt), style="dim", end="")
             written += 1
             yield token
 

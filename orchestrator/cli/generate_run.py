@@ -87,7 +87,7 @@ async def write_answer(
         async with aclosing(pieces_of(model, vocabulary, body, [replace(request, max_tokens=most)])) as pieces:
             async for piece in pieces:
                 if not routes and console.is_terminal and not chat:
-                    console.out(without_control_codes(prompt), style="dim", end="", highlight=False)
+                    console.out(without_control_codes(prompt), style="dim", end="")
                 routes[piece.route] = None
                 text = without_control_codes(piece.text)
                 console.file.write(text)

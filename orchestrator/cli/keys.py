@@ -58,7 +58,7 @@ def _list(file: KeyFile, console: Console, *, as_json: bool) -> None:
         ]
         sys.stdout.write(json.dumps(listed, indent=1) + "\n")
     elif not keys:
-        console.print("There are no API keys. `tessera keys new laptop` makes one.", highlight=False)
+        console.print("There are no API keys. `tessera keys new laptop` makes one.")
     else:
         table = Table("name", "created", "revoked", box=None, pad_edge=False)
         for key in keys:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 from rich.console import Console
 
@@ -32,7 +31,7 @@ def pardon_for(status: MeshStatus, name: str) -> Pardon:
 
 def pardon(run_id: str, name: str, address: str, owner: str, console: Console) -> int:
     """Give the voters a pardon; return 1 if they have not decided on it in time. Raises ConfigError."""
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         run_id = connection.run_id

@@ -6,7 +6,6 @@ import asyncio
 import math
 import re
 import socket
-from functools import partial
 
 from rich.console import Console
 
@@ -23,7 +22,7 @@ def relay_command(key: str, listen: str, port: int, up_mbps: float, console: Con
         raise ConfigError("This is not the key of a host. With --relay, her `tessera host` prints the whole command.")
     if not 0 < port < 1 << 16:
         raise ConfigError(f"--port {port} has to be from 1 to 65535.")
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     server = TunnelServer(key, RelayBudget(up_mbps * 125e3 or math.inf, math.inf), say)
     with _listener(listen, port) as listener:
         say(f"This relay listens at {address_of(listener.getsockname())}, and waits for its club. Ctrl+C ends it.")

@@ -46,12 +46,12 @@ def remove_voters(
         if not names:
             return 0
         voters = lost_voters(status, names)
-        console.print(WARNING, highlight=False)
+        console.print(WARNING)
         if not assume_yes and not _confirmed(console):
             return 1
         key = load_owner(connection.run_id, owner, "remove voters", status)
         send_removal(key, connection.run_id, status.committed_view, voters, connection.actors().values())
-        console.print(f"Asked the remaining participants to continue without {', '.join(names)}", highlight=False)
+        console.print(f"Asked the remaining participants to continue without {', '.join(names)}")
     return 0
 
 
@@ -73,7 +73,7 @@ def watch_voters(
     """
 
     def say(text: str) -> None:
-        console.print(text, markup=False, highlight=False, soft_wrap=True)
+        console.print(text)
 
     def report(event: RunEvent) -> None:
         say(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {event.sentence}")
@@ -120,13 +120,13 @@ def parse_after(text: str) -> float:
 
 def _print_lost_voters(status: MeshStatus, console: Console) -> None:
     lost = [vote for vote in status.votes if vote.lost]
-    console.print(f"View {status.committed_view}: {len(lost)} of {len(status.votes)} voters are lost", highlight=False)
+    console.print(f"View {status.committed_view}: {len(lost)} of {len(status.votes)} voters are lost")
     for vote in lost:
-        console.print(f"  {vote.name}: {vote.lost}", markup=False, highlight=False)
+        console.print(f"  {vote.name}: {vote.lost}")
     if others := sum(bool(member.lost) for member in status.non_voters):
-        console.print(f"{others} members without a vote are lost, too; a removal includes them", highlight=False)
+        console.print(f"{others} members without a vote are lost, too; a removal includes them")
     if status.paused:
-        console.print(f"The run is paused: {status.paused}", markup=False, highlight=False)
+        console.print(f"The run is paused: {status.paused}")
 
 
 def lost_voters(status: MeshStatus, names: Sequence[str]) -> dict[str, int]:

@@ -29,5 +29,5 @@ def serve_command(options: argparse.Namespace, command_line: str, console: Conso
         return print_settings(config)
     if config.site.starts_all:  # invited sites repeat the arguments of their invitation
         for note in unused_in_serving(from_arguments(settings)):
-            console.print(note.line, highlight=False, markup=False, soft_wrap=True)
+            console.print(note.line)
     return runs.run_command("serve", prepared(config), command_line, console)

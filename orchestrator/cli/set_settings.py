@@ -44,7 +44,7 @@ def set_settings(
     With `asks`, a person at a terminal has to confirm a large jump. A script is only warned.
     Raises ValueError with one sentence for a value that cannot be used, or without the owner's key.
     """
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     if "=" in run_id:  # the newest run
         arguments = [run_id, *arguments]
         run_id = ""
@@ -110,7 +110,7 @@ def _club(run_id: str) -> ClubFolder | None:
 
 def _ask_club(club: ClubFolder, arguments: Sequence[str], console: Console, *, asks: bool) -> int:
     """Put a change before the trustees, or list the changes. It needs no running command, and does not wait."""
-    say = partial(console.print, highlight=False, markup=False, emoji=False, soft_wrap=True)
+    say = console.print
     club = exchange_mail(club)
     run_id = club.notice.run_id
     requests = SettingRequests(club)

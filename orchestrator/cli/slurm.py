@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import dataclasses
-import functools
 import signal
 from collections.abc import Callable, Sequence
 
@@ -112,7 +111,7 @@ def join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: 
 
 
 def _printer(console: Console) -> Callable[[str], None]:
-    return functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    return console.print
 
 
 def _with_requeue(work: Callable[[], int], has_progressed: Callable[[], bool], notify: Callable[[str], None]) -> int:

@@ -63,12 +63,12 @@ def show_status(
             return code
     joins = [] if address else present_joins(run_id)
     for one in () if address or as_json else waiting_joins(run_id):
-        console.print(one.sentence, highlight=False, markup=False, soft_wrap=True)
+        console.print(one.sentence)
     for line in filter(None, (standing_line(join.folder) for join in joins if not as_json)):
-        console.print(line, highlight=False, markup=False, soft_wrap=True)
+        console.print(line)
     jobs = [] if address or as_json else waiting_jobs(run_id)
     for line in jobs:
-        console.print(line, highlight=False, markup=False, soft_wrap=True)
+        console.print(line)
     asked = run_id
     try:
         asked = find_run(run_id, address)[1] if joins else run_id
@@ -105,7 +105,7 @@ def _show_stored(run_id: str, via: str, *, as_json: bool, watch: bool, console: 
                 sys.stdout.flush()
             elif status != shown:
                 lines = [*status.lines(), *status_lines(run_id)]
-                console.print("\n".join(lines), highlight=False, markup=False, emoji=False, soft_wrap=True)
+                console.print("\n".join(lines))
             shown = status
             if not watch or status.phase == "finished" or not has_reader(console):
                 break
@@ -150,9 +150,9 @@ def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, co
             status = _status(connection)
             console.print(_picture(connection, status, verbose=verbose))
             for line in status_lines(connection.run_id) if status.hosted else ():
-                console.print(line, highlight=False, markup=False, soft_wrap=True)
+                console.print(line)
             if status.hosted and not address and (report := find_report(connection.run_id)) is not None:
-                console.print(f"Report: {report / 'report.html'}", highlight=False, markup=False, soft_wrap=True)
+                console.print(f"Report: {report / 'report.html'}")
 
 
 def _picture(connection: RunConnection, status: MeshStatus, *, verbose: bool) -> RenderableType:

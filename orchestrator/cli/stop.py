@@ -6,7 +6,6 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -57,7 +56,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     training = None if address else hosted_here(run_id)
     club = None if address else _club_with_cuts(run_id, training)
     if club is not None:
-        return stop_labs(club, partial(console.print, highlight=False, markup=False, soft_wrap=True), time.time())
+        return stop_labs(club, console.print, time.time())
     if training is not None and _settled_command(training.folder) is not None:
         return _stop_club(training, console)
     with connect(run_id, address, as_owner=True) as connection:
@@ -69,7 +68,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         connection.stop_driver()
         if is_waiting:
             _wait_while(lambda: bool(connection.driver_waits()))
-            console.print(f"Run {run_id} has stopped. It was waiting for nodes", highlight=False)
+            console.print(f"Run {run_id} has stopped. It was waiting for nodes")
             return 0
         if not actors:
             raise ConfigError(f"Run {run_id} has no participant at {connection.address}. It may have ended.")
@@ -81,30 +80,28 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         if accepted and not any(accepted):
             leave = f"tessera leave {run_id} {' '.join(actors)}"
             raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
-        console.print(
-            f"Stopping run {run_id} ({len(actors)} participant{'s' * (len(actors) > 1)} here)", highlight=False
-        )
+        console.print(f"Stopping run {run_id} ({len(actors)} participant{'s' * (len(actors) > 1)} here)")
         config = next((one for one in map(from_yaml, texts) if one.site.manages), None)
         if config and not wait_for_stop(config, watch.has_ended, last_checkpoint_limit_s(config), console):
             answers_in_time([actor.stop.remote(REASON, save=False) for actor in actors.values()], ANSWER_S)
         elif config and config.checkpoint.copies:
             from orchestrator.run.mirror.control import wait_for_mirror
 
-            wait_for_mirror(config.checkpoint, partial(console.print, highlight=False, markup=False, soft_wrap=True))
+            wait_for_mirror(config.checkpoint, console.print)
         _wait_while(lambda: bool(connection.actors()))
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):
                 ray.kill(actor, no_restart=True)
     if config and config.site.starts_all:  # so that the next command can continue in its store
         _wait_while(lambda: is_under_way(run_id))
-    console.print(f"Run {run_id} has stopped", highlight=False)
+    console.print(f"Run {run_id} has stopped")
     if config and not config.site.trains:
         return 0
     if config:
         events, step = (watch.newest.events, watch.newest.step) if watch.newest else ((), 0)
         show_checkpoint(config, events, finished=False, console=console, last_commit=step, is_remote=True)
     else:
-        console.print("No participant has answered, so no last checkpoint was written.", highlight=False)
+        console.print("No participant has answered, so no last checkpoint was written.")
     return 0
 
 
@@ -148,7 +145,7 @@ def _settled_command(folder: Path) -> RunningJoin | None:
 
 def _stop_club(training: Training, console: Console) -> int:
     """The members hear of a stop only within a run, so one that is just starting is awaited first."""
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     folder = training.folder
     job = _scheduled_job(folder)
     # A step of the host's job cannot wait for that to end: the scheduler would abort it.
@@ -238,7 +235,7 @@ def _stop_hosted(training: Training, console: Console) -> None:
         return running_join(training.folder) is None
 
     config = _ask_to_stop(training, save=True)
-    console.print(f"Stopping run {training.run_id} for all its members", highlight=False)
+    console.print(f"Stopping run {training.run_id} for all its members")
     if not wait_for_stop(config, has_ended, last_checkpoint_limit_s(config) + GRACE_S, console):
         with contextlib.suppress(ConfigError):  # it has ended meanwhile
             _ask_to_stop(training, save=False)
@@ -305,7 +302,7 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
             (join.folder / LEAVE).touch()
             is_free = join.why_waiting or (join.folder / NOTICE).exists()
             when = "now" if is_free else "when its work is done and its stage has another replica"
-            console.print(f"{name} leaves {when}, and its command ends.", highlight=False, soft_wrap=True)
+            console.print(f"{name} leaves {when}, and its command ends.")
             names = [other for other in names if other != name]
     if not names:
         return 0
@@ -314,17 +311,17 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
         remaining = {connection.checked(name, actors): actors[name] for name in names}
         for actor in remaining.values():
             actor.leave.remote("asked by `tessera leave`")
-        console.print(f"Waiting until {', '.join(names)} can leave", highlight=False)
+        console.print(f"Waiting until {', '.join(names)} can leave")
         deadline = time.monotonic() + LEAVE_S
         while remaining and time.monotonic() < deadline:
             time.sleep(0.5)
             for name, actor in list(remaining.items()):
                 if _has_left(actor):
-                    console.print(f"{name} has left", highlight=False)
+                    console.print(f"{name} has left")
                     del remaining[name]
         for name in remaining:
             when = "once its stage has another replica, and the step or round under way has ended"
-            console.print(f"{name} is still needed. It leaves {when}.", highlight=False)
+            console.print(f"{name} is still needed. It leaves {when}.")
     return 1 if remaining else 0
 
 

@@ -37,7 +37,7 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
     """Write the shards and return the exit code. Raises ValueError."""
 
     def say(line: str) -> None:
-        console.print(without_control_codes(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+        console.print(without_control_codes(line))
 
     for argument in (options.source, options.url):
         if argument.startswith("data.") and "=" in argument:

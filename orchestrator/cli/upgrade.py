@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 from rich.console import Console
 
@@ -30,7 +29,7 @@ def upgrade(run_id: str, address: str, owner: str, console: Console, *, raises: 
 
     Raises ConfigError if a member is not ready, without the owner's key, or if no participant answers.
     """
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     with connect(run_id, address, as_owner=raises) as connection:
         status = connection.status()
         run_id = connection.run_id

@@ -46,7 +46,7 @@ def show_versions(run_id: str, *, as_json: bool, console: Console) -> int:
     answering = version_of(versions, club.notice.answering)
     scored = [line for one in versions[-SCORED_VERSIONS:] for line in score_lines(one, answering)]
     for line in (*scored, *_remarks(versions, sets)):
-        console.print(printable(line), highlight=False, markup=False, soft_wrap=True)
+        console.print(printable(line))
     return 0
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 
 from rich.console import Console
 
@@ -101,7 +100,7 @@ class GuestCommand:
         self._greeter = greeter(ticket, self._folder)
         self._own = system.ticket_config(ticket, self._folder, settings)
         self._addresses = [*known_addresses(ticket, self._folder, self._own.mesh), *with_ports(self._own.mesh.relays)]
-        self._say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        self._say = console.print
         self._driver = LifeDriver(GuestLife(), self._execute, system.clock.monotonic)
         self._duties = Duties(self._folder, self._say, self._own.limits, system.clock, system.network)
         self._look = logging_failures(self._duties.look, "duties")
@@ -266,7 +265,7 @@ class GuestCommand:
                 self._asked = question.code
                 self._is_prompting = show(question, self.console)
                 if self._is_prompting:
-                    self.console.print(PROMPT, end="", markup=False, highlight=False)
+                    self.console.print(PROMPT, end="")
             elif self._is_prompting:
                 self._is_prompting = not take_answer(question, self.console, ASK_S)
             elif (self._folder / DECLARED_BOX).exists():

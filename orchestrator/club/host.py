@@ -6,7 +6,6 @@ import contextlib
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 from rich.console import Console
@@ -160,7 +159,7 @@ def replace_command(
     if running_join(training.folder) is None:
         return
     if HostCommand(config, training, options, console, lambda text: None, given, system=system).asks_for_another_run():
-        console.print("Your earlier `tessera host` ends, and this one takes its place.", highlight=False)
+        console.print("Your earlier `tessera host` ends, and this one takes its place.")
         end_command(training.folder, system.clock)
 
 
@@ -213,7 +212,7 @@ class HostCommand:
         self._expect = options.expect
         self._from_files = options.from_files
         self._console = console
-        self._say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        self._say = console.print
         self._note = note
         self._calm_until = math.inf
         self._calls_at = math.inf

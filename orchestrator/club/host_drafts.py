@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from rich.console import Console
@@ -45,6 +44,7 @@ from orchestrator.club.versions.version_data import (
 )
 from orchestrator.club.versions.version_sources import with_contributions
 from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.offers import Offer, Shortfall
 from orchestrator.run.preparation.resolve import founding_notes, resolve_data
 
@@ -75,7 +75,7 @@ class RunDrafter:
         self._own_settings = own_settings
         self._asked = asked
         self._console = console
-        self._say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        self._say = console.print
         self._system = system
         self._offer: Offer | None = None
         self._proposals = 0
@@ -90,7 +90,7 @@ class RunDrafter:
         """Raise what `draft` would for the data of a later version, and change nothing that a run uses."""
         if goal.in_training is not None and goal.in_training.number > 1:
             with scratch_folder(training.folder, goal.in_training.number) as scratch:
-                replace(self._next_version(training, goal), folder=scratch).resolved(Console(quiet=True))
+                replace(self._next_version(training, goal), folder=scratch).resolved(PlainConsole(quiet=True))
 
     def gathering_for(self, training: Training, goal: Goal) -> Gathering:
         """Prepare the config and the data of a run, without measuring this machine. It may take minutes."""

@@ -67,7 +67,7 @@ def host(
         return _join_successor(training, config, options, given, console, system)
     if _has_inherited_training(training, options, system):
         if options.changes_version and not system.is_restarted:
-            console.print(_STILL_TRAINING, highlight=False, soft_wrap=True)
+            console.print(_STILL_TRAINING)
         return _as_guest(training, config, options, given, console, system)
     if not system.is_restarted and options.changes_version:
         replace_command(config, training, options, given, console, system)
@@ -111,10 +111,10 @@ def check_host(
         raise ConfigError(f"--check is for a club that has begun, and this machine hosts none called {config.run_id}.")
     command = HostCommand(config, training, options, console, lambda text: None, given, system=system)
     if command.asks_for_another_run():
-        console.print("The club would start again for this. Nothing has changed yet.", highlight=False)
+        console.print("The club would start again for this. Nothing has changed yet.")
         return 0
     further = " A further version needs new data, other settings, or a version to start from." * options.continues
-    console.print(f"The club has this already, so nothing changes.{further}", highlight=False, soft_wrap=True)
+    console.print(f"The club has this already, so nothing changes.{further}")
     return 1
 
 
@@ -176,7 +176,7 @@ def _join_successor(
 ) -> int:
     state = club_named(f"{training.run_id}/{training.name}").state()
     text = f"{state.charter.host} is the host of {training.run_id} now. This machine takes part as a guest."
-    console.print(text, highlight=False, markup=False, soft_wrap=True)
+    console.print(text)
     if state.has_cuts:
         approve_last_hosted(training.folder, state.charters)
         given |= {"telemetry.output"}  # its report goes on

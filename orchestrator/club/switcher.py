@@ -10,7 +10,6 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -145,7 +144,7 @@ class SwitchingLab:
         self._waiting = waiting
         self._limits = own.limits
         self._system = system
-        self._say = partial(waiting.console.print, highlight=False, markup=False, soft_wrap=True)
+        self._say = waiting.console.print
         greeter = Greeter(Identity.load_or_create(folder / folder.name), folder.parent.name, folder.name)
         self._calls = RollCall(folder, greeter, system.network, system.clock.wall())
         self._progress = Progress(folder)

@@ -17,6 +17,7 @@ from orchestrator.config.default_codec import with_default_codec
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.stored.shards import find_shards
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import dump, plain
 from orchestrator.planning.consortium import is_consortium, labs_outlook
 from orchestrator.planning.figures import participant_figures
@@ -51,13 +52,13 @@ def show_plan(
     fastest: bool = False,
 ) -> int:
     """Print the result of `make_plan`, as text or as JSON, and return the exit code. Raises ConfigError."""
-    with shown_progress(Console(stderr=True)) as notify:
+    with shown_progress(PlainConsole(stderr=True)) as notify:
         plan = make_plan(config, participants, tokens, arguments, given, fastest=fastest, notify=notify)
         result = dump(plain(plan_json(plan, notify))) if as_json else render_plan(plan, notify)
     if as_json:
         sys.stdout.write(str(result))
     else:
-        console.print(result, highlight=False)
+        console.print(result)
     return 0
 
 

@@ -24,4 +24,4 @@ def shown_progress(console: Console) -> Iterator[Notify]:
             yield status.update
         return
     began = time.monotonic()
-    yield lambda phase: console.print(f"{time.monotonic() - began:3.0f} s  {phase} ...", highlight=False)
+    yield lambda phase: console.print(f"{time.monotonic() - began:3.0f} s  {phase} ...")

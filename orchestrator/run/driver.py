@@ -142,14 +142,14 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
         from orchestrator.run.features.door import publish_end
 
         # An open run's job is repeated until it succeeds, and the run may have finished between two attempts.
-        console.print(f"There is nothing left to train. {error}", highlight=False, markup=False, soft_wrap=True)
+        console.print(f"There is nothing left to train. {error}")
         publish_end(config, console)
         return EXIT_CODES["finished"]
 
 
 def _start(config: RunConfig, command_line: str, local: bool, console: Console, watch: Watch | None) -> int:
     """Begin or resume a run, and return the exit code."""
-    say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     settings = command_settings(config)
     news: list[RunEvent] = []
     kind = kind_of_site(config)
@@ -254,7 +254,7 @@ class Driver:
         self._console = console
         self._settings = dict(settings or {})
         self._living = living
-        self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        self._say = console.print
         self._started: list[LaunchedParticipant] = []
         self._features: list[Feature] = []
         self._cluster: LocalCluster | None = None

@@ -40,14 +40,14 @@ def show_model_in_use(config: RunConfig, console: Console) -> None:
         try:
             _show_texts(url, config.telemetry.prompts, bool(config.model.pretrained_hash), console)
         except ValueError as error:
-            console.print(Text(f"The model cannot write here: {error}"), soft_wrap=True)
+            console.print(Text(f"The model cannot write here: {error}"))
         except KeyboardInterrupt:  # the run is finished, and its model is kept
             console.print()
     command = os.environ.get(COMMAND_VARIABLE, "tessera")
     place = shlex.quote(shareable(url) if "://" in url else url)
     use = f"generate {place} --prompt '...'" if opens else f"serve {place}"
-    console.print(Text(f"Let it write: {command} {use}"), soft_wrap=True)
-    console.print(Text(f"Export it:    {command} export {place} my-model"), soft_wrap=True)
+    console.print(Text(f"Let it write: {command} {use}"))
+    console.print(Text(f"Export it:    {command} export {place} my-model"))
 
 
 def _opens_here(url: str) -> bool:
@@ -70,12 +70,12 @@ def _show_texts(url: str, prompts: Sequence[str], is_pretrained: bool, console: 
     console.print("" if is_compared else "\nThe model writes:")
     for number, prompt in enumerate(prompts):
         if is_compared:
-            console.print(Text(prompt, "bold"), soft_wrap=True)
+            console.print(Text(prompt, "bold"))
             for label, texts, style in (("before: ", before, "dim"), ("after:  ", after, "green")):
                 if texts:
-                    console.print(Text(f"  {label}{_one_line(texts[number])}", style), soft_wrap=True)
+                    console.print(Text(f"  {label}{_one_line(texts[number])}", style))
         else:
-            console.print(Text(f"  {_one_line(prompt + after[number])}", "green"), soft_wrap=True)
+            console.print(Text(f"  {_one_line(prompt + after[number])}", "green"))
     console.print()
 
 

@@ -147,4 +147,4 @@ class LobbyDisplay:
             self._live.start()
 
     def _say(self, line: str) -> None:
-        self._console.print(Text(line), soft_wrap=True)
+        self._console.print(Text(line))

@@ -347,11 +347,11 @@ class Telemetry:
         is_displayed = "progress" in self._sinks and not self._finished  # as an incident
         if self._console is not None and not is_displayed:
             with contextlib.suppress(Exception):  # the console may be what has failed
-                self._console.print(f"! {event.sentence}", highlight=False, markup=False, soft_wrap=True)
+                self._console.print(f"! {event.sentence}")
 
 
 def _announced(page: LivePage, console: Console) -> LivePage:
-    console.print(f"Live page: {page.url}", highlight=False, soft_wrap=True)
+    console.print(f"Live page: {page.url}")
     return page
 
 

@@ -5,11 +5,11 @@ import io
 import sys
 
 import pytest
-from rich.console import Console
 
 import tessera
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining import system
 from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.tickets import Ticket
@@ -98,4 +98,4 @@ def test_a_codec_that_only_the_model_names_needs_consent_too(run, tmp_path):
     hidden = load(None, GIVEN)
     hidden = dataclasses.replace(hidden, model=dataclasses.replace(hidden.model, codec_ends=ends.as_text()))
     with pytest.raises(ValueError, match="add --allow-part my_codec"):
-        consent.check_parts(hidden.custom_parts, tmp_path, "", Console(file=io.StringIO()))
+        consent.check_parts(hidden.custom_parts, tmp_path, "", PlainConsole(file=io.StringIO()))

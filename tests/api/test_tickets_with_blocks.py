@@ -8,11 +8,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining import system
 from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.tickets import Ticket
@@ -73,7 +73,7 @@ def test_a_terminal_is_asked(run: RunConfig, tmp_path: Path, monkeypatch, answer
     monkeypatch.setattr(sys, "stdin", io.StringIO(answer))
     screen = io.StringIO()
     try:
-        consent.check_consent(run.model, tmp_path, "", Console(file=screen, width=200))
+        consent.check_consent(run.model, tmp_path, "", PlainConsole(file=screen, width=200))
     except ValueError:
         assert not agrees
     assert (tmp_path / consent.CONSENT).exists() == agrees and run.model.block_hash[:12] in screen.getvalue()

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from rich.console import Console
 
 import tessera
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 from tessera.testing import simulate
@@ -40,7 +40,7 @@ def test_three_voters_tolerate_no_liar_and_the_run_says_so(capsys, statuses):
     printed = " ".join(capsys.readouterr().out.split())
     assert printed.count(LACKING) == 1 and printed.count("averaging.outer_lr=0.8 has no effect") == 1
     assert result.report["tolerated_liars"] == 0 and len(told(result, "liars")) == len(told(result, "setting")) == 1
-    Console(width=200).print(render_status(statuses[-1]))
+    PlainConsole(width=200).print(render_status(statuses[-1]))
     assert LACKING in capsys.readouterr().out and status_json(statuses[-1])["tolerated_liars"] == 0
 
 

@@ -8,7 +8,6 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from rich.console import Console
 
 from benchmarks.codecs import study
 from benchmarks.codecs.contenders import CODECS, CONTROLS
@@ -18,6 +17,7 @@ from benchmarks.codecs.results import NOT_REACHED, codec_results, figures, print
 from benchmarks.codecs.training import Progress, StudySize, Training, UnfinishedError, train_with
 from benchmarks.result_cache import ResultCache
 from checkpoint.storage.file_lock import FileLock
+from orchestrator.environment.output.console import PlainConsole
 from sharding.model.stage import whole_model
 from tests.effort import by_effort
 
@@ -150,7 +150,7 @@ def test_the_picture_shows_codecs_that_are_better_than_dense_and_keeps_their_nam
 def test_every_cell_can_be_read_in_a_terminal_of_80_columns() -> None:
     losses = {"dense": (2.0, 2.0), "subspace-quantized-16x": (2.2, 2.5)}
     trainings = [training(name, seed, [4.0, both[seed]]) for name, both in losses.items() for seed in range(2)]
-    cells, console = rows(codec_results(trainings, 256), {}), Console(width=80)
+    cells, console = rows(codec_results(trainings, 256), {}), PlainConsole(width=80)
     with console.capture() as printed:
         print_tables(console, "a model", cells)
     assert all(cell in printed.get() for row in cells for cell in row), printed.get()

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 import torch
-from rich.console import Console
 
 from benchmarks.quality.open_run.designs import other_arms, shipped, study_scale, trained_config, trial_arms
 from benchmarks.quality.open_run.figures import figures_of
@@ -19,6 +18,7 @@ from benchmarks.quality.open_run.study import finished, trainer
 from benchmarks.result_cache import PUBLISHED, ResultCache
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.environment.installation.import_path import ROOT
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.trial.results import Results
 from orchestrator.planning.trial.scale import size_of
 from orchestrator.planning.trial.training import ExactModel
@@ -49,7 +49,7 @@ def test_the_prices_follow_from_the_stored_trainings():
 def test_flowing_rounds_cost_what_the_study_of_rounds_has_found_and_at_best_what_is_published():
     scale = rounds_scale()
     train = trainer(ResultCache(PUBLISHED / "open", show_stored=True), scale, deadline=0)
-    figures = rounds_figures(scale, train, Console(file=io.StringIO()))
+    figures = rounds_figures(scale, train, PlainConsole(file=io.StringIO()))
     assert figures["token_factor"] <= figures["token_factor_released"]
     assert figures["token_factor_low"] < MEASURED.local_steps_factor(shipped(), 8) < figures["token_factor_high"]
     assert [BEST.local_steps_factor(shipped(), replicas) for replicas in (8, 16)] == pytest.approx([1.2, 1.4], abs=0.01)

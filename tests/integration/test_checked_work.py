@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from rich.console import Console
 
 from actors.interface.fault_schedule import Lie
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.terminal.mesh_map import render_status
 from orchestrator.testing.runtime.numpy_engine import NumpyEngine
@@ -39,7 +39,7 @@ def world_with_cheater(layout: list[int], name: str, lie: Lie, interval: int = 1
 
 def seen_by(world: RuntimeWorld, name: str) -> tuple[str, dict]:
     """Return the status at a participant, and a report of its events."""
-    runtime, console, report = world.named(name).runtime, Console(width=200), Report("run")
+    runtime, console, report = world.named(name).runtime, PlainConsole(width=200), Report("run")
     with console.capture() as shown:
         console.print(render_status(runtime.status()))
     for _, event in runtime.log.events:

@@ -9,11 +9,11 @@ import stat
 from dataclasses import replace
 
 import pytest
-from rich.console import Console
 
 from actors.participant import keeping_driver
 from actors.run_events.participant import StateDropped
 from actors.steps.core.effects import Notify
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.terminal.mesh_map import render_status
 from orchestrator.testing.runtime.process_loop import ProcessKilledError
 from orchestrator.testing.trace import Trace
@@ -188,6 +188,6 @@ def test_keepers_find_and_repair_damage_in_files_that_nobody_asks_for(monkeypatc
         assert len(good) > 1 and "damaged" in said(home)
         status = home.runtime.status()
         assert sorted(status.copies) == [1, 1, 2]
-        console = Console(width=200, record=True)
+        console = PlainConsole(width=200, record=True)
         console.print(render_status(status))
         assert f"checkpoint {saved(world)} within reach: stage 0: 2, " in console.export_text()

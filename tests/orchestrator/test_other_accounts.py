@@ -11,10 +11,10 @@ import stat
 import threading
 
 import pytest
-from rich.console import Console
 
 from orchestrator.config.loading import load
 from orchestrator.environment.output import own_account
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.own_account import is_own_account
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.sinks.live_page import PageServer
@@ -116,7 +116,7 @@ def answering(handler):
 
 
 def start(source):
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     resolve_config(load(None, [f"data.source='{source}'", "train.seq_len=16"]), console)
     return console.file.getvalue()
 

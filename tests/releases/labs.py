@@ -9,7 +9,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from actors.interface.spec import ParticipantSpec
 from orchestrator.club.guest import GuestCommand
@@ -18,6 +17,7 @@ from orchestrator.club.host_config import host_config, remembered_for
 from orchestrator.club.log.head import current_notice
 from orchestrator.club.remembered import remembered_join
 from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.participants.invitations import invited_specs, read_invitation
@@ -78,7 +78,7 @@ def _host_config() -> RunConfig:
     training = training_of(config, options)
     system = UnmeasuredSystem()
     system.opened_port = lambda *_: contextlib.nullcontext(training.contacts)  # other tests may have its port
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     with HostCommand(
         prepared(config), training, options, console, lambda text: None, given, system=system
     ).site() as site:
@@ -88,7 +88,7 @@ def _host_config() -> RunConfig:
 def _guest_config(site: Path) -> RunConfig:
     text, settings = remembered_join("", [])
     ticket = Ticket.decode(text, is_renewed)
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     waiting = Waiting(prepare(ticket), lambda text: None, console)
     notice = current_notice(site, (site / site.name / "ca.pem").read_bytes())
     return GuestCommand(ticket, settings, waiting, console, UnmeasuredSystem()).config(notice)

@@ -10,8 +10,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from rich.console import Console
 from rich.progress import track
+
+from orchestrator.environment.output.console import PlainConsole
 
 TOTAL = "total "
 """Prefix of what is counted each time it happens, instead of once for each seed."""
@@ -42,7 +43,7 @@ def many(
         results: Iterable[_Result] = pool.imap_unordered(partial(_attempt, one), seeds, chunksize=chunk)
         if shows_progress:  # its thread begins after the forks
             results = track(
-                results, "Worlds", len(seeds), console=Console(stderr=True), transient=True, refresh_per_second=1
+                results, "Worlds", len(seeds), console=PlainConsole(stderr=True), transient=True, refresh_per_second=1
             )
         for _, found, failure in results:
             reached += found

@@ -47,7 +47,7 @@ def show_samples(
             (f"{OPENS}{without_control_codes(text)}{CLOSES}", "green") if counts else without_control_codes(text)
             for counts, text in texts
         )
-        console.print(Text.assemble(*parts), soft_wrap=True)
+        console.print(Text.assemble(*parts))
 
 
 def _without_padding(sample: Tokens) -> Tokens:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
+from orchestrator.environment.output.console import PlainConsole
 from sharding.config import ModelConfig
 from sharding.plan.partition import whole_stage
 from sharding.pretrained.hub import is_folder
@@ -19,7 +20,7 @@ def download_model(model: ModelConfig, console: Console | None = None) -> None:
     if is_folder(model.pretrained):
         return
     columns = BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn()
-    bar = Progress("{task.description}", *columns, console=console or Console(stderr=True))
+    bar = Progress("{task.description}", *columns, console=console or PlainConsole(stderr=True))
 
     def show(now: Download) -> None:
         if not bar.tasks:

@@ -98,7 +98,7 @@ class Statement:
         """Print it for people."""
 
         def say(text: str) -> None:
-            console.print(Text(visible(text)), soft_wrap=True)
+            console.print(Text(visible(text)))
 
         for run in self.lineage.runs:
             did = [f"steps {ranges_text(run.steps)}"] if run.steps else []

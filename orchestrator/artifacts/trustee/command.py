@@ -39,7 +39,7 @@ def plain_printer(console: Console) -> Say:
 
     def say(line: str) -> None:
         text = "".join(filter(str.isprintable, line))
-        console.print(text, markup=False, highlight=False, emoji=False, soft_wrap=True)
+        console.print(text)
 
     return say
 

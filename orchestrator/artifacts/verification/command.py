@@ -137,7 +137,7 @@ def _print(
     console: Console,
 ) -> None:
     def say(text: str) -> None:
-        console.print(visible(text), highlight=False, markup=False, soft_wrap=True)
+        console.print(visible(text))
 
     run = training.run
     behind = training.behind

@@ -63,10 +63,10 @@ def run_open_demo(config: RunConfig, minutes: float, console: Console) -> int:
         with sigterm_raises(), served(folder / "page") as url, swept_folder() as scratch:
             _Demo(config, folder, scratch, url, console).run(60 * minutes)
     except DemoFailedError as error:
-        console.print(Text(f"The demo has failed. {error}"), soft_wrap=True)
+        console.print(Text(f"The demo has failed. {error}"))
         return 1
     except KeyboardInterrupt:
-        console.print(Text(f"\nThe demo was stopped. Its logs are in {folder / 'logs'}."), soft_wrap=True)
+        console.print(Text(f"\nThe demo was stopped. Its logs are in {folder / 'logs'}."))
         raise
     return 0
 
@@ -259,7 +259,7 @@ class _Demo:
             self._say(self._shown)
 
     def _say(self, text: str) -> None:
-        self._console.print(Text(text), soft_wrap=True)
+        self._console.print(Text(text))
 
 
 def _read_report(folder: Path) -> dict[str, Any]:

@@ -59,7 +59,7 @@ def run_quickstart(quickstart: Quickstart, simulate: Simulate, console: Console)
     console.print()
     for prompt, text in zip(prompts, texts, strict=False):
         continued = " " * text[:1].isspace() + " ".join(text.split())
-        console.print(Text.assemble("  ", (prompt, "bold"), (continued, "green")), soft_wrap=True)
+        console.print(Text.assemble("  ", (prompt, "bold"), (continued, "green")))
     if any(finding.holds is False for finding in found):
         console.print(Text("\nThe quickstart has failed: see the lines with ✗.", "bold red"))
         return 1
@@ -135,7 +135,7 @@ class _Witness:
         members = {(member.name, member.stage) for member in status.participants if member.state == "active"}
         if self._prints_stages and status.phase == RunPhase.TRAINING and members != self._members:
             self._members = members
-            self._console.print(stage_map(status), soft_wrap=True)
+            self._console.print(stage_map(status))
 
     def phase(self, text: str) -> None:
         pass

@@ -59,7 +59,7 @@ def contribute(
     known = stored_account() if name else None
     if known and known.name != name and how is not How.SERVICE and (seat or present_joins(line.run_id)):
         who = "All cards of this machine" if seat else "All machines with this home folder"
-        console.print(f"{who} contribute as {known.name}.", highlight=False, markup=False)
+        console.print(f"{who} contribute as {known.name}.")
         name = ""
     account = own_account(name, account_file)
     if how is How.SERVICE:
@@ -86,7 +86,7 @@ def contribute(
                 folder = seat_folder(line.run_id, account, seat)
     except RunFinishedError:
         text = f"Run {line.run_id} has finished. Thank you. {standing_line(folder)}".rstrip()
-        console.print(text, highlight=False, markup=False, soft_wrap=True)
+        console.print(text)
         return 0
     except KeyboardInterrupt:
         return STOPPED

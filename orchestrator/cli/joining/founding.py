@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Collection, Sequence
-from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -107,7 +106,7 @@ def _cut_anew(
     club = ClubFolder.at(training.folder) if training.folder.exists() else None
     if club is None:
         raise ConfigError(f"This home folder hosts no club called {training.run_id}, so it has nothing to cut anew.")
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     club = exchange_mail(club, system.network)
     limit = config.layout.max_model_share if _LIMIT in named else None
     cutting = CuttingAnew(club, training, config, given, Path(), say)

@@ -7,7 +7,6 @@ import dataclasses
 import json
 import sys
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -57,7 +56,7 @@ def host_command(
     runs.check_command("host", config)
     checks = getattr(options, "check", False)
     if takes_over and not (options.dry_run or options.service or checks):
-        say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        say = console.print
         if (club := inherited_club(config.run_id, asked.name, takes_over=True)) is not None:
             asked = dataclasses.replace(asked, name=club.folder.name)
             if club.state().has_cuts:
@@ -70,7 +69,7 @@ def host_command(
         sys.stdout.write(service_unit(config.run_id) if options.service else as_yaml(config, values_of=as_settings))
         return 0
     for line in () if system.is_restarted else other_clubs(config.run_id):
-        console.print(line, highlight=False, markup=False, soft_wrap=True)
+        console.print(line)
     given |= {"serve.lan"} if config.serve.lan else set()
     if founds(options):
         return found_command(options, prepared(config), training, asked, given, console, system)

@@ -50,9 +50,6 @@ def delegate(run_id: str, name: str, out: str, owner: str, console: Console, *, 
         f"Send the folder {folder} like a password. On a machine that takes part in the run, `tessera ticket "
         f"--delegate {shlex.quote(folder.name)}` then prints tickets. {gets} "
         f"`tessera revoke {run_id} {name}` takes back all of them.",
-        highlight=False,
-        markup=False,
-        soft_wrap=True,
     )
     return 0
 
@@ -82,7 +79,7 @@ def renew(run_id: str, address: str, owner: str, console: Console) -> int:
             raise ConfigError(f"A participant has stopped answering: {reason(error)}. Try again.") from None
     for name in sorted(sent):
         text = f"{name} does not answer. Try again later." if name in waiting else f"The ticket of {name} is renewed."
-        console.print(text, highlight=False, markup=False)
+        console.print(text)
     if not sent:
         console.print("No participant with a ticket serves a stage now.")
     return int(bool(waiting))
@@ -106,7 +103,7 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
         for name in names:
             training.revoke(checked_name(name, "The name", is_person=True))
         if not is_locked(training.folder / training.name / LOCK):
-            console.print(f"{', '.join(names)} cannot take part from the next start of {run_id} on.", highlight=False)
+            console.print(f"{', '.join(names)} cannot take part from the next start of {run_id} on.")
             return 0
     with connect(run_id, address, as_owner=True) as connection:
         import ray
@@ -130,9 +127,9 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
         for name in names:
             what = "is removed from the run" if name in taking_part else "does not take part now, and cannot join"
             remark = _ban_remark(name, taking_part | (at_door or set())) if is_open else _TICKET_REMARK
-            console.print(f"{name} {what}. {remark}", highlight=False, markup=False, soft_wrap=True)
+            console.print(f"{name} {what}. {remark}")
         if warning := _lost_quorum(before, connection.run_id, names):
-            console.print(warning, highlight=False, markup=False, soft_wrap=True)
+            console.print(warning)
     return 0
 
 

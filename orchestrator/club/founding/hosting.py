@@ -7,7 +7,6 @@ import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -91,7 +90,7 @@ def invite_labs(
         system: of this machine.
         now: returns the Unix time.
     """
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     labs = read_labs(sites)
     check_names(labs, sites)
     if all(lab.site.name.lower() != training.name.lower() for lab in labs):
@@ -219,7 +218,7 @@ def found_club(
     While settings, data and declarations stay the same, so does the founding. The arguments are as for `invite_labs`.
     Raises ValueError and OSError, also if the model does not fit the labs.
     """
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     if not (training.folder / DECLARED / INVITED).exists():
         raise ConfigError(f"No lab is invited to {training.run_id} yet. Begin with `tessera host --sites`.")
     with only_join(training.folder):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -111,7 +110,7 @@ def declare_lab(
     declaration = lab.declaration(first.run_id, identities, trustee, Degrees.of(config.local), given)
     for place in (path, own_declaration(identities[0].folder.parent)):
         write_for_mail(place, declaration.signed(identities[0]))
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     if has_trained:
         say(f"{begun} The next jobs of {name} have these settings.")
         return path
@@ -150,7 +149,7 @@ def approve_founding(
     if path.is_file() and (invitation := Invitation.read(path, read_mailed(path))) is not None:
         return _approve_invitation(invitation, path, code, console, settings, system)
     notice, signed, folders = _offered_run(path)
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     for folder in folders if notice.version == 1 else ():
         migrate_approval(folder)
     earlier = [approved_terms(folder) for folder in folders]
@@ -181,7 +180,7 @@ def approve_founding(
 def _approve_invitation(
     invitation: Invitation, path: Path, code: str, console: Console, settings: Sequence[str], system: System
 ) -> bool:
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     _check_code(path, code, invitation.request.code)
     check_lab_corpus(invitation.folder, invitation.notice, settings, say, system)
 
@@ -207,7 +206,7 @@ def _check_code(path: Path, code: str, own_code: str) -> None:
 
 
 def _is_agreed(question: Question, console: Console, *, has_code: bool) -> bool:
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     if not (has_code or can_ask(console)):
         for line in question.lines:
             say(printable(line))

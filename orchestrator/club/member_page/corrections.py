@@ -7,12 +7,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.versions.contributions import Contribution, Contributions, State
 from orchestrator.club.versions.feedback import FOLDER, Feedback
 from orchestrator.club.versions.file_check import offer_file
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.inference.gateway.keys import KeyFile, KeyFileError
 
 NAME_LENGTH = 16
@@ -71,12 +70,12 @@ class Corrections:
         devices = (self.of(owner) for owner in self._owners()[1:])
         device = next((one for one in devices if one.folder.resolve() == path.resolve().parent), None)
         if device is None:
-            return offer_file(club, path, field, 0, Console(quiet=True))
+            return offer_file(club, path, field, 0, PlainConsole(quiet=True))
         known = Contributions(club)
         own = {one.code: one for one in known.all() if one.is_own and one.state in (State.WAITING, State.ACCEPTED)}
         outdated = device.outdated_by(path, own)
         device.prepare(path, outdated)
-        offered = offer_file(club, path, field, 0, Console(quiet=True))
+        offered = offer_file(club, path, field, 0, PlainConsole(quiet=True))
         for code in outdated:
             if code != offered.code:
                 known.withdraw(own[code])

@@ -116,7 +116,7 @@ class MemberPage:
         self._stack.close()
 
     def _say(self, line: str) -> None:
-        self._console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)
+        self._console.print(line)
 
     def _leave_for(self, arguments: Sequence[str]) -> None:
         assert self._hand_over is not None
@@ -176,7 +176,7 @@ class MemberPage:
         if self._console.is_terminal:
             code = io.StringIO()
             segno.make(link_with_key(address, key), error="l").terminal(code, compact=True, border=2)
-            self._console.print(code.getvalue(), style="bright_white on black", end="", highlight=False)
+            self._console.print(code.getvalue(), style="bright_white on black", end="")
             self._say("The code has a key, so show it only to people who may chat. `tessera keys list` names it.")
         else:  # a log is passed around
             self._say("`tessera keys new phone` makes a key. In a terminal, this command shows one as a QR code.")

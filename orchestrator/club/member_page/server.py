@@ -23,7 +23,6 @@ from typing import Any, Literal
 import aiohttp
 from aiohttp import web
 from pydantic import BaseModel, ValidationError
-from rich.console import Console
 
 from actors.inference.serving.requests import Reason
 from actors.interface.status import MeshStatus
@@ -43,6 +42,7 @@ from orchestrator.club.member_page.corrections import Corrections
 from orchestrator.club.people.consents import open_questions
 from orchestrator.club.versions.contributions import Contributions
 from orchestrator.club.versions.file_check import show_contribution
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.own_account import is_own_transport
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.keys import KeyFile
@@ -345,7 +345,7 @@ class PageServer:
             known = Contributions(club)
             one = known.named(asked.code)
             if asked.action in ("show", "accept"):
-                show_contribution(club, known, one, 3, Console(file=shown))
+                show_contribution(club, known, one, 3, PlainConsole(file=shown))
             if asked.action == "withdraw":
                 known.withdraw(one)
             elif asked.action != "show":

@@ -81,10 +81,10 @@ def ask(question: Question, console: Console, *, is_confirmed: bool = False) -> 
 def show(question: Question, console: Console, *, is_confirmed: bool = False) -> bool:
     """Print a question, and return whether it can be answered in this terminal."""
     for line in question.lines[:-1] if is_confirmed else question.lines:
-        console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+        console.print(printable(line))
     if not is_confirmed and not can_ask(console):
         text = f"Nothing is approved yet. To agree, run `tessera trustee approve --request {question.code}`."
-        console.print(text, markup=False, highlight=False, soft_wrap=True)
+        console.print(text)
         return False
     return True
 
@@ -101,7 +101,7 @@ def _answered(question: Question, console: Console, answer: str) -> bool:
     if answer.strip().lower() not in ("y", "yes"):
         return False
     question.agree()
-    console.print("Approved.", highlight=False)
+    console.print("Approved.")
     return True
 
 

@@ -102,7 +102,7 @@ def _with_flags(message: str) -> str:
 
 
 def _say(console: Console, line: str) -> None:
-    console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+    console.print(printable(line))
 
 
 def show_contribution(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -120,7 +119,7 @@ class NextVersion:
         """Return the config with its data, its checkpoint and its schedule, and the version that it trains."""
         version = self.goal.versions[-1]
         parent = self._manifest(version.parent)
-        say = partial(console.print, markup=False, highlight=False, emoji=False, soft_wrap=True)
+        say = console.print
         # A successor may have no config at all, and must not teach the club's model the default text.
         is_successor = any(one.host != self.folder.name for one in self.notice.charters)
         has_own = not is_successor or any(key.startswith(("data.source", "data.mix")) for key in self.given)

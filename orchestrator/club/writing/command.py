@@ -70,7 +70,7 @@ def write_command(options: argparse.Namespace, console: Console) -> int:
     rows = ({"messages": one, "written_by": "model", "written_from": source.name} for one in written.rows)
     write_atomic(output, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
     for line in _summary(written, output, are_prompts=options.prompts):
-        console.print(without_control_codes(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+        console.print(without_control_codes(line))
     return 0
 
 

@@ -11,6 +11,7 @@ from typing import IO, Literal, cast
 
 from rich.console import Console, ConsoleDimensions
 
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.stream import OutputStream
 from sharding.pretrained.wrong_files import WrongFileError, read_small
 
@@ -18,7 +19,7 @@ FILE_WIDTH = 200
 """Columns of tables in files and pipes, which have no edge."""
 
 
-class TerminalConsole(Console):
+class TerminalConsole(PlainConsole):
     """Asks its own terminal for the size. rich asks the standard streams, which may be redirected by then."""
 
     @property  # type: ignore[misc]  # nobody sets it
@@ -57,17 +58,14 @@ def _open_missing_handles() -> None:
 
 
 def _console(output: OutputStream) -> Console:
-    """Return a console that draws in place only on terminals. FORCE_COLOR adds nothing but colours elsewhere.
-
-    It replaces no names of emoji, which occur in addresses such as `[2a02:100:1::5]`.
-    """
+    """Return a console that draws in place only on terminals. FORCE_COLOR adds nothing but colours elsewhere."""
     file = cast(IO[str], output)
     if output.isatty():
-        return TerminalConsole(file=file, force_terminal=True, emoji=False)
+        return TerminalConsole(file=file, force_terminal=True)
     coloured = os.environ.get("FORCE_COLOR") and not os.environ.get("NO_COLOR")
     width = None if os.environ.get("COLUMNS", "").isdigit() else FILE_WIDTH
     colours: Literal["standard"] | None = "standard" if coloured else None
-    return Console(file=file, force_terminal=False, color_system=colours, width=width, emoji=False)
+    return PlainConsole(file=file, force_terminal=False, color_system=colours, width=width)
 
 
 def write_in_background(console: Console) -> None:

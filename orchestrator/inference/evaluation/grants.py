@@ -76,7 +76,7 @@ def grant_command(options: argparse.Namespace, console: Console) -> int:
     else:
         flag = f"--grant {shlex.quote(str(path))}"
         lines.append(f"It is complete. Whoever has the file can evaluate the run with `{flag}`.")
-    console.print("\n".join(lines), markup=False, highlight=False, emoji=False, soft_wrap=True)
+    console.print("\n".join(lines))
     return 0
 
 

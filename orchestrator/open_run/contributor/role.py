@@ -14,7 +14,6 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from functools import partial
 from pathlib import Path
 
 from cryptography import x509
@@ -100,7 +99,7 @@ class ContributorRole:
         self._folder = waiting.folder
         self._system = system
         self._block = block
-        self._notify = partial(waiting.console.print, highlight=False, markup=False, soft_wrap=True)
+        self._notify = waiting.console.print
         self._attempts = Attempts()
         with contextlib.suppress(OSError, ValueError):
             self._attempts = _ATTEMPTS.validate_json((self._folder / ATTEMPTS).read_bytes())

@@ -273,7 +273,7 @@ def verify_page(url: str, is_owner: IsOwner, *, account: str, name: str, as_json
         sys.stdout.write(json.dumps(values, indent=1) + "\n")
     else:
         for line in _lines(found, problems, account):
-            console.print(visible(line), highlight=False, markup=False, emoji=False, soft_wrap=True)
+            console.print(visible(line))
     return 1 if problems else 0
 
 

@@ -118,4 +118,4 @@ def _print(lines: list[str], values: Mapping[str, object], console: Console, as_
         sys.stdout.write(json.dumps(values, indent=1) + "\n")
         return
     for line in lines:
-        console.print(visible(line), highlight=False, markup=False, emoji=False, soft_wrap=True)
+        console.print(visible(line))

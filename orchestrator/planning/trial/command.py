@@ -67,7 +67,7 @@ def run_trial(
 
     others: the candidates that are compared with the config's own settings.
     """
-    notify = partial(console.print, highlight=False, markup=False, emoji=False, soft_wrap=True)
+    notify = console.print
     candidates = list({candidate.label: candidate for candidate in (Candidate(config), *others)}.values())
     for candidate in candidates:
         check_can_try(candidate.config)

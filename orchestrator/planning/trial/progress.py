@@ -70,4 +70,4 @@ class TrialProgress:
         return f"{self._finished + 1}/{self._finished + 1 + len(self._waiting)} {arm.label}"
 
     def _print(self, line: str) -> None:
-        self._console.print(line, highlight=False, markup=False, emoji=False, soft_wrap=True)
+        self._console.print(line)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from rich.console import Console
-from rich.markup import escape
+from rich.text import Text
 
 from actors.interface.status import Event
 from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten
@@ -70,8 +70,7 @@ def show_checkpoint(
     if finished and (last is None or last.id.commit != commit):
         there = f"The last one there is of commit {last.id.commit}" if last else "There is none of this run"
         why = (problem or "it was not completed").rstrip(".")
-        text = f"[bold red]The final checkpoint is missing from {escape(url)}:[/] {escape(why)}. {there}."
-        console.print(text, highlight=False, soft_wrap=True)
+        console.print(Text.assemble((f"The final checkpoint is missing from {url}:", "bold red"), f" {why}. {there}."))
         return False
     if last is None and (resumed := _resumed(config)) is not None:
         url = config.checkpoint.resume
@@ -151,7 +150,7 @@ def is_saved(config: RunConfig, events: Sequence[Event]) -> bool:
 
 def say_model(console: Console, line: str) -> None:
     """Print one of the last lines, which are about the model."""
-    console.print(line, highlight=False, markup=False, soft_wrap=True)
+    console.print(line)
 
 
 def _because(problem: str | None) -> str:

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
 from actors.transport.connections.proxy import means_no_proxy, use_proxy
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -119,7 +119,7 @@ def show_connection(greeter: Greeter, accepting: Sequence[str], console: Console
 
 def _say(one: Finding, console: Console) -> None:
     text = f"Warning ({one.about}): {one.text}. {one.remedy}." if one.remedy else f"{one.about.title()}: {one.text}."
-    console.print(text, highlight=False, markup=False, soft_wrap=True)
+    console.print(text)
 
 
 def show_findings(
@@ -149,7 +149,7 @@ def show_findings(
     else:
         table = Table.grid(padding=(0, 2))
         for one in findings:
-            text = f"{escape(one.text)}\n[dim]{escape(one.remedy)}.[/]" if one.remedy else escape(one.text)
-            table.add_row(f"[{COLOURS[one.level]}]{one.level.value}[/]", escape(one.about), text)
-        console.print(table, highlight=False)
+            text = Text.assemble(one.text, (f"\n{one.remedy}." if one.remedy else "", "dim"))
+            table.add_row(Text(one.level.value, COLOURS[one.level]), one.about, text)
+        console.print(table)
     return int(any(one.level is Level.PROBLEM for one in findings))

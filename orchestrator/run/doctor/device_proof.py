@@ -49,15 +49,15 @@ def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
     """
     results = []
     if not as_json:
-        console.print("Comparing this machine's device with its CPU. This takes a few minutes.", soft_wrap=True)
+        console.print("Comparing this machine's device with its CPU. This takes a few minutes.")
     for one in chain(results_of(local, FULL), _bus_results(local)):
         results.append(one)
         if not as_json:
-            console.print(f"{one.verdict:8} {one.name:21} {one}", highlight=False, markup=False, soft_wrap=True)
+            console.print(f"{one.verdict:8} {one.name:21} {one}")
             if "bus_gbps" in one.measured:
-                console.print("For this machine in the participants file of `tessera plan`:", soft_wrap=True)
-                console.print(f"  gpus: {one.measured['cards']}", highlight=False)
-                console.print(f"  bus_gbps: {one.measured['bus_gbps']:g}", highlight=False)
+                console.print("For this machine in the participants file of `tessera plan`:")
+                console.print(f"  gpus: {one.measured['cards']}")
+                console.print(f"  bus_gbps: {one.measured['bus_gbps']:g}")
     driver = find_driver()
     passed = not any(one.wrong or one.error for one in results)
     report = {
@@ -78,7 +78,7 @@ def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
         file.write(text.encode())
     if not as_json:
         last = f"The results are in {REPORT}, without personal details. Please attach it to an issue of the project."
-        console.print(last, highlight=False, soft_wrap=True)
+        console.print(last)
     return int(not passed)
 
 
@@ -115,7 +115,7 @@ def check_own_devices(config: RunConfig, console: Console) -> None:
     local = config.local
     if local.device != "mps" and not (local.wants_cards and may_have_cards()):
         return
-    console.print("Comparing this machine's GPU with its CPU ...", highlight=False)
+    console.print("Comparing this machine's GPU with its CPU ...")
     for card in range(local.world_size):
         results = list(results_of(local, (*SHORT, *["LoRA on 4 bits"] * (config.model.frozen == "nf4")), card))
         if unusable := next((one.unusable for one in results if one.unusable), ""):
@@ -127,7 +127,7 @@ def check_own_devices(config: RunConfig, console: Console) -> None:
             )
         if failed := next((one for one in results if one.error), None):
             text = f"Warning (devices): the GPU could not be checked: {failed.error}."
-            console.print(text, highlight=False, markup=False, soft_wrap=True)
+            console.print(text)
     if local.world_size > 1 and _card_count() >= local.world_size:
         _check_own_bus(local.world_size, console)
 
@@ -150,7 +150,7 @@ def _check_own_bus(cards: int, console: Console) -> None:
         text = f"the bus between the cards could not be checked: {bus.problem}"
     else:
         return
-    console.print(f"Warning (devices): {text}.", highlight=False, markup=False, soft_wrap=True)
+    console.print(f"Warning (devices): {text}.")
 
 
 def results_of(local: LocalConfig, names: Sequence[str], card: int = 0) -> Iterator[TrialResult]:

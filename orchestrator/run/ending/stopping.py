@@ -42,7 +42,7 @@ def wait_for_stop(
 
     def say(text: str) -> None:
         if config.checkpoint.url:
-            console.print(text, highlight=False, markup=False, soft_wrap=True)
+            console.print(text)
 
     began = said = time.monotonic()
     shown = console.is_terminal and bool(config.checkpoint.url)

@@ -107,4 +107,4 @@ def publish_end(config: RunConfig, console: Console) -> None:
         writer = PageWriter(folder, report_folder(config), config.run_id, Owner.load(owner_folder), config.steering)
         writer.publish_end()
     except (OSError, ValueError) as error:
-        console.print(f"The public page is not up to date: {error}", highlight=False, markup=False, soft_wrap=True)
+        console.print(f"The public page is not up to date: {error}")

@@ -64,8 +64,8 @@ def start_in_background(run_id: str, name: str, console: Console) -> int:
         )
     say = f"{name} joins run {run_id} in the background (process {process.pid}). It writes its progress, "
     say += f"and the address of its page, to {log}."
-    console.print(say, highlight=False, soft_wrap=True)
-    console.print(f"`tessera status {run_id}` shows it, and `tessera leave {run_id} {name}` ends it.", highlight=False)
+    console.print(say)
+    console.print(f"`tessera status {run_id}` shows it, and `tessera leave {run_id} {name}` ends it.")
     return 0
 
 
@@ -188,7 +188,7 @@ class Waiting:
             self._said = reason
             text = f"This machine waits: {reason}. Ctrl+C ends the command."
             self.note(reason)
-            self.console.print(text, highlight=False, markup=False, soft_wrap=True)
+            self.console.print(text)
         for _ in range(round(seconds / WAIT_INTERVAL_S)):
             self.sleep(WAIT_INTERVAL_S)
             if (self.folder / LEAVE).exists():
@@ -231,7 +231,7 @@ def pause(run_id: str, console: Console, *, resume: bool) -> int:
         if resume:
             (folder / PAUSE).unlink(missing_ok=True)
             when = "" if running_join(folder) else " after the next `tessera join`"
-            console.print(f"This machine takes part in run {folder.parent.name} again{when}.", highlight=False)
+            console.print(f"This machine takes part in run {folder.parent.name} again{when}.")
         else:
             (folder / PAUSE).touch()
             last = "The last machine of a stage works until another one takes its place."
@@ -240,7 +240,5 @@ def pause(run_id: str, console: Console, *, resume: bool) -> int:
             console.print(
                 f"This machine finishes its work for run {folder.parent.name}, and waits. `tessera resume` ends that. "
                 + last,
-                highlight=False,
-                soft_wrap=True,
             )
     return 0

@@ -75,7 +75,7 @@ def take_part_in_locked(
 ) -> int:
     """Do the rest of `take_part` for a caller that has locked the folder."""
     if _has_finished_in_this_job(waiting.folder, system.place):
-        waiting.console.print("The training has finished, so this job has nothing left to do.", highlight=False)
+        waiting.console.print("The training has finished, so this job has nothing left to do.")
         return system.ended(waiting.folder, RunEnded("finished"), waiting.console, restarts=False)
     with system.command(waiting.folder, own, waiting.console):
         waiting.until_allowed(Allowance(own.limits, waiting.folder))
@@ -98,7 +98,7 @@ def _one_run(kind: str, role: Role, waiting: Waiting, system: RunningSystem) -> 
     except StartOverError:
         return RunEnded("stopped"), True
     except NothingToDoError as error:
-        waiting.console.print(str(error), highlight=False, markup=False, soft_wrap=True)
+        waiting.console.print(str(error))
         return RunEnded("finished"), False
     serves_afterwards = config.serve.after_training and not config.model.has_custom_layers
     if end.outcome == "finished" and not serves_afterwards and system.place.job:

@@ -72,7 +72,7 @@ def advertised(
         yield config
         return
     with reachable(config, who, accepting) as (address, found):
-        console.print(f"{found.text[0].upper()}{found.text[1:]}.", highlight=False, markup=False, soft_wrap=True)
+        console.print(f"{found.text[0].upper()}{found.text[1:]}.")
         yield dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
 
 
@@ -237,7 +237,7 @@ def with_corpus_if_there(config: RunConfig, console: Console) -> RunConfig:
     """Return the config without a corpus if this machine does not have that of the run. It then only computes."""
     if config.data.source == NO_CORPUS and config.data.kept_tokens:
         text = "This machine keeps the training's text as tokens, so training goes on while the host is off."
-        console.print(text, highlight=False)
+        console.print(text)
     try:
         resolve_data(dataclasses.replace(config, data=dataclasses.replace(config.data, kept_tokens="")))
     except ValueError as error:
@@ -249,7 +249,7 @@ def with_corpus_if_there(config: RunConfig, console: Console) -> RunConfig:
             text = "This machine cannot use its data.source, and gets each step's tokens from those who have the data."
         elif config.mesh.hosted:
             text = "This machine's data.source is not learned. Offer the file to the club on your page."
-        console.print(f"{text} Why it has none: {error}", markup=False, highlight=False, soft_wrap=True)
+        console.print(f"{text} Why it has none: {error}")
         return dataclasses.replace(config, data=data)
     if config.data.source == NO_CORPUS:
         return config

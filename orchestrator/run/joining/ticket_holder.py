@@ -89,7 +89,7 @@ def joined_site(
 ) -> Iterator[RunConfig]:
     """Yield a ticket's config with this machine's address, store and corpus. `name` is the one to show."""
     console = waiting.console
-    notify = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    notify = console.print
     with system.advertised(config, settings, greeter(ticket, waiting.folder), accepting, console) as config:
         notify(f"Joining run {ticket.run_id} as {name or ticket.name}. Ctrl+C leaves it.")
         notify(WHAT_IS_SENT)

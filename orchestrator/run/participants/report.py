@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from rich.console import Console
-from rich.markup import escape
+from rich.text import Text
 
 from actors.interface.report_sink import ReportSink
 from actors.interface.status import Event
@@ -24,6 +24,7 @@ from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.lessons.scores import reported_scores
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import Journal, placed_lines
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.invitations import first_participants
@@ -100,15 +101,13 @@ def check_not_finished(config: RunConfig, folder: Path) -> None:
 def show_report(telemetry: Telemetry, folder: Path, console: Console, *, has_curves: bool = True) -> bool:
     """Print where the report is, or why it is missing or incomplete; return whether it is complete."""
     if telemetry.report_problem:
-        text = f"[bold red]The report in {escape(str(folder))} is not complete:[/] {escape(telemetry.report_problem)}"
+        heading = Text(f"The report in {folder} is not complete:", "bold red")
+        console.print(heading, Text(telemetry.report_problem))
     else:
-        text = f"Report: {escape(str(folder / 'report.html'))}"
-    console.print(text, highlight=False, soft_wrap=True)
+        console.print(f"Report: {folder / 'report.html'}")
     if has_curves and (offline_runs := telemetry.offline_curves):
         command = f"wandb sync {offline_runs}"
-        console.print(
-            f"To upload the curves to Weights & Biases: {command}", highlight=False, markup=False, soft_wrap=True
-        )
+        console.print(f"To upload the curves to Weights & Biases: {command}")
     return not telemetry.report_problem
 
 
@@ -119,7 +118,7 @@ def show_scores(config: RunConfig, folder: Path, console: Console) -> None:
     with contextlib.suppress(OSError, ValueError):  # `show_report` says what is wrong with the report
         if (scores := reported_scores(json.loads((folder / "report.json").read_bytes())["validation"])) is not None:
             warning = [f"Warning: {scores.problem}. Try a lower optimizer.lr."] * bool(scores.problem)
-            console.print("\n".join([*scores.lines(), *warning]), highlight=False, markup=False, soft_wrap=True)
+            console.print("\n".join([*scores.lines(), *warning]))
 
 
 def open_telemetry(
@@ -175,7 +174,7 @@ class ReportOpener:
             config,
             Path(self.folder),
             self.command_line,
-            Console(quiet=True),
+            PlainConsole(quiet=True),
             participants=first_participants(config),
             resume=True,
         )

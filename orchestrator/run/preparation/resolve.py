@@ -94,7 +94,7 @@ def resolve_config(
     config = resolve_data(config, console, report_event)
     if console is not None:
         for line in _method_lines(config):
-            console.print(line, markup=False, highlight=False, soft_wrap=True)
+            console.print(line)
     _tell([*unused_settings(config), *settings_that_methods_ignore(config)], config, console, report_event)
     return config
 
@@ -162,7 +162,7 @@ def _tell(
         if report_event is not None:
             report_event(note)
         elif console is not None:
-            console.print(note.line, markup=False, highlight=False, soft_wrap=True)
+            console.print(note.line)
 
 
 def resolve_data(
@@ -175,7 +175,7 @@ def resolve_data(
 
     def say(line: str) -> None:
         if console is not None:
-            console.print(line, markup=False, highlight=False, soft_wrap=True)
+            console.print(line)
 
     config = with_earlier_tokenizer(pinned(config))
     invited = read_invited_data(config)

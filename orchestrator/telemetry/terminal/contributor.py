@@ -203,4 +203,4 @@ class ContributorDisplay:
         return Group(*lines)
 
     def _print(self, line: str) -> None:
-        self._console.print(line, highlight=False, markup=False, soft_wrap=True)
+        self._console.print(line)

@@ -206,7 +206,7 @@ class LineProgress:
             self._print(line)
 
     def _print(self, line: str) -> None:
-        self._console.print(line, highlight=False, soft_wrap=True, markup=False)
+        self._console.print(line)
 
 
 class LiveProgress:
@@ -278,7 +278,7 @@ class LiveProgress:
         self._stats.add_event(event)
         self._weights.take(event)
         if self._verbose:
-            self._live.console.print(Text(f"  {event_line(event)}", "dim"))
+            self._live.console.print(Text(f"  {event_line(event)}", "dim"), soft_wrap=False)
 
     def incident(self, incident: Incident) -> None:
         """Print an incident above the display, where it stays."""
@@ -295,7 +295,7 @@ class LiveProgress:
         self._closed = True
         self._live.stop()
         for line in self._stats.summary(outcome, failure, is_plain=self._is_plain):
-            self._live.console.print(line, highlight=False, markup=False)
+            self._live.console.print(line)
 
     def _check(self) -> None:
         if self._error is not None:

@@ -63,7 +63,7 @@ def run(config: RunConfig, command_line: str, console: Console, watch: Watch, se
     and so a user's part, has raised.
     """
     check_settings(config)
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    say = console.print
     news: list[RunEvent] = []
     config = with_store(resolve_config(config, console, news.append), say, begins_anew=True)
     check_faults(config)

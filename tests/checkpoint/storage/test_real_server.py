@@ -11,7 +11,6 @@ import time
 from dataclasses import replace
 
 import pytest
-from rich.console import Console
 
 from actors.limits.upload_meter import UploadMeter
 from checkpoint.format.errors import StoreError
@@ -20,6 +19,7 @@ from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.rights import Rights, probe_rights
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.admission.preflight import site_warnings, source_warning
 from orchestrator.open_run.public_page.folder import PageFolder, readers_url
 from orchestrator.open_run.public_page.health import page_status
@@ -172,7 +172,7 @@ def test_a_public_page_and_public_data_need_no_key_and_private_ones_are_named(se
         for bucket in ("public", "bucket"):
             run.writer(PageFolder(f"s3://{bucket}/site")).publish(replace(run.now, updated=time.time() + 3600))
             Store.open(f"s3://{bucket}/web").put("tessera-shards.json", b"{}")
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     assert page_status("s3://bucket/site", console, False) == 0, "the lab reads its private page with its key"
     assert "without credentials" in source_warning("s3://bucket/web")
     assert "cannot reach 127.0.0.1" in source_warning("s3://public/web")

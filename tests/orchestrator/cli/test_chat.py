@@ -8,16 +8,16 @@ from types import SimpleNamespace
 import pytest
 from prompt_toolkit.application import create_app_session
 from prompt_toolkit.input import create_pipe_input
-from rich.console import Console
 
 from orchestrator.cli.chat import converse
 from orchestrator.cli.main import main
+from orchestrator.environment.output.console import PlainConsole
 from tests.releases.clubs import unpack_club
 
 
 def conversation(monkeypatch, lines, answer):
     monkeypatch.setattr("sys.stdin", io.StringIO("".join(f"{line}\n" for line in lines)))
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     return converse(answer, "Be brief.", console), console.file.getvalue()
 
 
@@ -78,7 +78,7 @@ def test_a_text_that_is_pasted_into_a_terminal_is_one_question(monkeypatch, type
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     with create_pipe_input() as keyboard, create_app_session(input=keyboard):
         keyboard.send_text(f"{typed}\x04")
-        converse(lambda turns, write: asked.append(turns[-1]["content"]), "", Console(file=io.StringIO()))
+        converse(lambda turns, write: asked.append(turns[-1]["content"]), "", PlainConsole(file=io.StringIO()))
     assert asked == ["one\ntwo\n\nthree"]
 
 

@@ -16,6 +16,7 @@ from rich.console import Console
 from actors.interface.status import MeshStatus, RunPhase
 from orchestrator.cli import status
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.stream import OutputStream
 from orchestrator.run.control.run_connection import RunConnection
 
@@ -38,7 +39,7 @@ def watch(monkeypatch: pytest.MonkeyPatch, *phases: RunPhase, console: Console |
     monkeypatch.setattr(status, "connect", connect)
     monkeypatch.setattr(status, "WATCH_INTERVAL_S", 0.0)
     monkeypatch.setattr(ray.util, "list_named_actors", list_actors)
-    return status.show_status("x", "", via="", as_json=True, watch=True, console=console or Console(quiet=True))
+    return status.show_status("x", "", via="", as_json=True, watch=True, console=console or PlainConsole(quiet=True))
 
 
 def test_watching_ends_with_the_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -52,7 +53,7 @@ def test_watching_ends_when_nobody_reads_any_more(
     """`tessera status --watch --json | head -1`"""
     output: Any = OutputStream(None)
     output.is_abandoned = True
-    assert watch(monkeypatch, *[RunPhase.TRAINING] * 9, console=Console(file=output)) == 0
+    assert watch(monkeypatch, *[RunPhase.TRAINING] * 9, console=PlainConsole(file=output)) == 0
     assert len(capsys.readouterr().out.splitlines()) == 1
 
 

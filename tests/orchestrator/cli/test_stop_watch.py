@@ -11,11 +11,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import Event, RunPhase
 from actors.run_events.run_end import RunStopping
 from orchestrator.cli import stop
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.local.join_lock import LOCK, only_join
 
 
@@ -53,7 +53,7 @@ def test_a_club_is_stopped_once_its_members_are_in_the_run_that_is_starting(
         monkeypatch.setattr(stop, "hosted_here", lambda run_id: SimpleNamespace(run_id="club", folder=tmp_path))
         monkeypatch.setattr(stop, "connect", lambda *_, **__: contextlib.nullcontext(connection))
         monkeypatch.setattr(stop, "_stop_hosted", stop_hosted)
-        assert stop.stop_run("", "", Console(file=output)) == 0
+        assert stop.stop_run("", "", PlainConsole(file=output)) == 0
     assert unseen_at_stop == [0] and "has not reached Cy." in output.getvalue()
 
 
@@ -70,6 +70,6 @@ def test_a_command_that_replaces_its_process_is_not_taken_for_ended(
         (tmp_path / LOCK).write_text(f"{process.pid} ")
         clock = SimpleNamespace(monotonic=float, sleep=lambda _: lock.enter_context(only_join(tmp_path, by_user=False)))
         monkeypatch.setattr(stop, "time", clock)
-        assert stop.leave_run("club", ["Ada"], "", Console(quiet=True)) == 0
+        assert stop.leave_run("club", ["Ada"], "", PlainConsole(quiet=True)) == 0
         process.communicate(b"\n")
     assert (tmp_path / "leave").exists()

@@ -14,8 +14,6 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from itertools import permutations
 from unittest.mock import patch
 
-from rich.console import Console
-
 from actors.keeping.listing import Kind, place_of
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.sealing.mailbox import is_past, reached_entry
@@ -29,6 +27,7 @@ from orchestrator.club.life import host_life
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.club.system import System
 from orchestrator.config.loading import given_keys, load
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.offers import Offer
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.clock import Clock
@@ -98,7 +97,7 @@ class Homes:
 
     @property
     def console(self):
-        return Console(file=self.output, width=200)
+        return PlainConsole(file=self.output, width=200)
 
     def said(self):
         return self.output.getvalue()

@@ -5,14 +5,13 @@ from __future__ import annotations
 import io
 import re
 
-from rich.console import Console
-
 from orchestrator.cli.main import main
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.guest import GuestCommand
 from orchestrator.club.log.head import current_notice
 from orchestrator.club.remembered import remembered_join
 from orchestrator.club.system import System
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.participants.tickets import Ticket
@@ -100,7 +99,7 @@ class Labs:
         self.at(lab)
         text, settings = remembered_join("", settings)
         ticket = Ticket.decode(text, is_renewed)
-        console = Console(file=io.StringIO())
+        console = PlainConsole(file=io.StringIO())
         system = System()
         system.free_memory = lambda: free
         waiting = Waiting(prepare(ticket), lambda text: None, console)

@@ -8,7 +8,6 @@ import shutil
 from dataclasses import replace
 
 import pytest
-from rich.console import Console
 from tokenizers import ByteLevelBPETokenizer
 
 from orchestrator.club.folder.host_record import Training
@@ -16,6 +15,7 @@ from orchestrator.club.folder.stored_state import APPROVED, is_unconfirmed, keep
 from orchestrator.club.formats.approval import approval_code
 from orchestrator.club.life import events as life
 from orchestrator.club.life.guest_life import GuestLife
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.ticket_config import with_corpus_if_there
 from tests.orchestrator.club.labs import CPU, FOUNDING, code_in, is_ready
 
@@ -224,5 +224,5 @@ def test_a_job_whose_copy_has_changed_since_the_approval_says_where_it_gets_its_
     labs.found(THREE, chosen={"B": ["data.source=corpus.txt"]})
     (labs.mail / "corpus.txt").write_text("Another text. " * 999)
     log = io.StringIO()
-    assert with_corpus_if_there(labs.job_config("B"), Console(file=log)).data.source == "none"
+    assert with_corpus_if_there(labs.job_config("B"), PlainConsole(file=log)).data.source == "none"
     assert "from those who have the data" in log.getvalue() and "Offer the file" not in log.getvalue()

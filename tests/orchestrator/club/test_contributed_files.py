@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 
 import pytest
-from rich.console import Console
 
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.versions.contributions import Contributions, State
@@ -16,6 +15,7 @@ from orchestrator.data.config import DataConfig, MixedSource
 from orchestrator.data.corpus.portable import write_portable
 from orchestrator.data.notes import Notes
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.environment.output.console import PlainConsole
 from sharding.train_config import TrainConfig
 from tests.orchestrator.club.homes import write_chats
 from tests.orchestrator.data.corpus.exports import chatgpt, gpt, pdf, telegram
@@ -35,7 +35,7 @@ def offered():
 
 def send(feedback):
     for path in feedback.files():
-        offer_file(ClubFolder.find("club"), path, "text", 0, Console(quiet=True))
+        offer_file(ClubFolder.find("club"), path, "text", 0, PlainConsole(quiet=True))
 
 
 @pytest.mark.slow

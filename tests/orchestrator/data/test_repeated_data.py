@@ -7,7 +7,6 @@ import random
 import re
 
 import pytest
-from rich.console import Console
 
 from actors.interface.counted_tokens import plain_ids
 from orchestrator.config.run_config import RunConfig
@@ -15,6 +14,7 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.samples import kept, leaks
 from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.train_config import TrainConfig
 
@@ -42,7 +42,7 @@ def phrases(tokens):
 
 
 def start(data, train=TRAIN):
-    console, events = Console(record=True), []
+    console, events = PlainConsole(record=True), []
     resolve_data(RunConfig(data=data, train=train), console, events.append)
     said = console.export_text()
     assert all(line in said for line in events[0].lines)

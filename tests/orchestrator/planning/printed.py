@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from rich.console import Console
-
 from orchestrator.config.loading import load
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.plan_text import best_settings, render_plan
 from orchestrator.planning.run_plan import RunPlan
 
@@ -17,7 +16,7 @@ INSTEAD_OF_BEST = ("The best single machine", "Whole replicas", "The lab alone",
 
 
 def printed(plan: RunPlan) -> str:
-    console = Console(width=2000, color_system=None)
+    console = PlainConsole(width=2000, color_system=None)
     with console.capture() as capture:
         console.print(render_plan(plan))
     return capture.get()

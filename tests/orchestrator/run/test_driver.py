@@ -19,7 +19,6 @@ from unittest import mock
 
 import pytest
 import ray.exceptions
-from rich.console import Console
 from rich.live import _RefreshThread
 
 from actors.participant.storage.state_dir import owner_folder
@@ -30,6 +29,7 @@ from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run import driver, site_ending
 from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError, TerminatedError
@@ -89,7 +89,7 @@ class Scene:
         """What the monitor of each attempt does."""
         self.has_stopped: Callable[[], object] = lambda: True
         """What it does when it is asked whether a stop is complete."""
-        self.console = Console(quiet=True)
+        self.console = PlainConsole(quiet=True)
         monkeypatch.setenv("XDG_STATE_HOME", str(folder / "state"))
         monkeypatch.setattr(driver, "ray", types.SimpleNamespace(
             exceptions=ray.exceptions, is_initialized=lambda: True, shutdown=lambda: None,
@@ -234,7 +234,7 @@ def test_a_signal_during_the_launch_of_one_site_does_not_end_the_run(scene, monk
 def test_a_second_ctrl_c_skips_the_last_checkpoint_and_says_what_is_lost(scene: Scene) -> None:
     screen = io.StringIO()
     scene.results, scene.has_stopped = [raises(KeyboardInterrupt())], raises(KeyboardInterrupt())
-    scene.console = Console(file=screen)
+    scene.console = PlainConsole(file=screen)
     assert scene.run()[0] == 130
     assert "Ctrl+C skips it.\nThe last checkpoint is skipped.\n" in screen.getvalue()
     assert screen.getvalue().splitlines()[-1].endswith("has no checkpoint of this run.")
@@ -294,7 +294,7 @@ def test_a_run_whose_note_is_already_deleted_deletes_its_key(scene: Scene, tmp_p
     assert scene.run()[0] == 0 and not owner_folder("x").exists()
 
 
-class Terminal(Console):
+class Terminal(PlainConsole):
     """A terminal whose user answers with a function."""
 
     def __init__(self, answer: Callable[[], str]) -> None:
@@ -435,7 +435,7 @@ def test_a_finished_run_without_a_report_is_not_a_success(
         return "finished"
 
     screen = io.StringIO()
-    scene.results, scene.console = [fill_disk], Console(file=screen)
+    scene.results, scene.console = [fill_disk], PlainConsole(file=screen)
     assert scene.start() == 1
     output = screen.getvalue()
     assert f"The report in {tmp_path / 'x'} is not complete: [Errno 28] No space left on device" in output

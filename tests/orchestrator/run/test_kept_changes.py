@@ -7,13 +7,13 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import MeshStatus, RunPhase
 from actors.transport.security.identity import Owner
 from orchestrator.cli import set_settings as command
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.control.kept_changes import ChangeJournal, ChangeKeeper, signed_order
 from orchestrator.run.control.setting_orders import given_values
 from orchestrator.run.features.averaging_advice import _advice
@@ -65,7 +65,7 @@ class Lab:
         return is_decided(self.now)
 
     def set(self, *arguments, answer=None, **options):
-        console = Console(file=io.StringIO())
+        console = PlainConsole(file=io.StringIO())
         console.input = lambda question: answer
         with mock.patch.object(command, "can_ask", lambda console: answer is not None):
             self.code = command.set_settings("lab", arguments, "", "", console, **options)

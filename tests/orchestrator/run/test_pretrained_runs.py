@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from rich.console import Console
 
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from orchestrator.run.participants.invitations import RunData, write_invitation
@@ -51,7 +51,9 @@ def ticket_of(config, **changes):
 
 
 def guest(given, *settings):
-    return resolve_config(with_corpus_if_there(joining_config(given, prepare(given), settings), Console(quiet=True)))
+    return resolve_config(
+        with_corpus_if_there(joining_config(given, prepare(given), settings), PlainConsole(quiet=True))
+    )
 
 
 def test_a_ticket_has_no_folder_and_its_guest_has_the_settings_of_the_run_with_or_without_a_copy(run, tmp_path):

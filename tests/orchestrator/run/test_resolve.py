@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from orchestrator.config.loading import command_defaults, load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.preparation.resolve import resolve_config
 
@@ -70,7 +70,7 @@ def test_a_vocabulary_that_makes_a_stage_too_large_is_refused(corpus: str) -> No
 
 @pytest.mark.parametrize("channels", [0, 48])
 def test_a_run_with_a_subspace_hears_what_that_costs(corpus, capsys, channels):
-    resolve_config(resolved(corpus, f"model.subspace={channels}", "optimizer.decay_embeddings=false"), Console())
+    resolve_config(resolved(corpus, f"model.subspace={channels}", "optimizer.decay_embeddings=false"), PlainConsole())
     assert ("learns like a much smaller one" in capsys.readouterr().out) == bool(channels)
 
 

@@ -10,13 +10,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.bpe import train_bpe
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
@@ -157,7 +157,7 @@ def test_a_roster_must_describe_the_data(first: Site, data: object) -> None:
 def test_the_start_says_in_one_line_what_was_found(first: Site) -> None:
     for tokenising in (f"Tokenising {first.folder}/corpus.txt, once on this machine ...\n", ""):
         out = io.StringIO()
-        resolve_config(first.config("train.steps=7"), Console(file=out, width=40))
+        resolve_config(first.config("train.steps=7"), PlainConsole(file=out, width=40))
         lines = out.getvalue()
         assert lines.startswith(tokenising)
         found, outlook = lines.removeprefix(tokenising).splitlines(keepends=True)

@@ -7,12 +7,12 @@ import json
 from dataclasses import replace
 
 import pytest
-from rich.console import Console
 
 from actors.run_events.settings import SettingNotApplied
 from orchestrator.club.folder.settings import DEFAULTS
 from orchestrator.config.loading import load
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.preparation.data_sizes import with_possible_objective
 from orchestrator.run.preparation.replaced_settings import replaced_settings
 from orchestrator.run.preparation.resolve import founding_notes, resolve_config
@@ -155,7 +155,7 @@ def test_a_command_names_what_it_has_no_use_for():
 
 def started(settings):
     """Return what the start prints."""
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     resolve_config(config_of(f"data.cache=cache train.seq_len=256 {settings}"), console)
     return console.file.getvalue()
 

@@ -7,12 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import Event
 from actors.run_events.driver import CoresShared
 from actors.run_events.participant import ProcessorsShort, ProcessorWait
 from actors.steps.consensus.commit_record import StepProfile, add_profiles
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, Limit, find_bottleneck
 from orchestrator.telemetry.profile.run_profile import RunProfile, time_shares
 from orchestrator.telemetry.report.report import Report
@@ -154,7 +154,7 @@ def test_a_shortage_is_told_once_and_is_the_bottleneck_if_it_lasts(short_s: floa
     members = participants(4, 2)
     stages = {member.name: member.stage for member in members}
     report, shown = Report("x", "tessera simulate"), io.StringIO()
-    display = LineProgress(Console(file=shown, width=300), 3)
+    display = LineProgress(PlainConsole(file=shown, width=300), 3)
     for name in stages:
         for one in (ProcessorsShort(name, "home"), ProcessorWait(name, short_s, short_s / 2)):
             report.add_event(event := Event.of(one, 1.0, name))
@@ -179,7 +179,7 @@ def test_a_simulation_that_shares_its_cores_says_so_without_a_warning():
 def test_the_status_names_a_machine_that_is_short_of_processors() -> None:
     members = participants(2, 2)
     name, profiles = members[1].name, {member.name: profile() for member in members}
-    console = Console(file=(shown := io.StringIO()), width=300)
+    console = PlainConsole(file=(shown := io.StringIO()), width=300)
     console.print(render_status(replace(status(members, 1, 2), profiles=profiles, processor_waits={name: 0.7})))
     assert f"SHORT OF PROCESSORS: {name} waits 70.0 % of the time for one" in shown.getvalue()
     sentence = f"Bottleneck: the machine of {name} is short of processors. It waits for a processor 70 %"

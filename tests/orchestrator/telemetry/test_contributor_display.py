@@ -5,7 +5,6 @@ from datetime import datetime
 from io import StringIO
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import ContributorStatus, RunPhase
 from actors.limits.allowance import Allowance
@@ -15,6 +14,7 @@ from actors.steps.consensus.commit_record import FaultEntry
 from actors.steps.consensus.details import summary
 from actors.steps.core.fault_kinds import Fault
 from orchestrator.config.loading import load
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.public_page.publisher import _stages
 from orchestrator.telemetry.incidents.incident import Notice
 from orchestrator.telemetry.terminal.contributor import LINE_S, ContributorDisplay, Standing, activity
@@ -45,7 +45,7 @@ def test_it_says_what_her_machine_does_now(changes, words):
 def test_it_has_her_name_credit_rank_traffic_and_page_and_only_the_incidents_of_her_machine(tmp_path, is_live):
     Standing(1_250_000, 7, 212, "https://lab.example/[open]").write(tmp_path)
     Allowance(LimitsConfig(), tmp_path, always_counts=True).spend(datetime.now(), 3_210_000_000)
-    console = Console(file=StringIO(), width=200, force_terminal=is_live, color_system=None, _environ={})
+    console = PlainConsole(file=StringIO(), width=200, force_terminal=is_live, color_system=None, _environ={})
     display = ContributorDisplay(console, MACHINE, tmp_path, LimitsConfig(gb_per_day=50), is_live=is_live)
     display.status(status_of(contributors=(SEAT,)))
     for text in (f"the run goes on without {MACHINE}: it sleeps", "another replica of stage 1 would help"):
@@ -59,7 +59,7 @@ def test_it_has_her_name_credit_rank_traffic_and_page_and_only_the_incidents_of_
 
 
 def test_a_log_gets_a_line_for_each_change_and_otherwise_few(tmp_path):
-    console = Console(file=StringIO(), width=200)
+    console = PlainConsole(file=StringIO(), width=200)
     now = 0.0
     display = ContributorDisplay(console, MACHINE, tmp_path, LimitsConfig(), clock=lambda: now)
     for now in range(2 * int(LINE_S)):
@@ -70,7 +70,7 @@ def test_a_log_gets_a_line_for_each_change_and_otherwise_few(tmp_path):
 def test_terminal_status_and_page_say_why_her_machine_is_suspended_and_what_to_check():
     entry = FaultEntry("peer", MACHINE, Fault.NO_LOG.name, (0, 1), 7, 6, is_suspended=True)
     status = status_of(contributors=(SEAT,), latest=summary(commit_record(8, faults=(entry,))))
-    console = Console(file=StringIO(), width=400, color_system=None, _environ={})
+    console = PlainConsole(file=StringIO(), width=400, color_system=None, _environ={})
     console.print(render_status(status))
     stages = _stages(load("cluster_configs/runs/open_3b.yaml", []), status)
     for text in (activity(status, MACHINE), console.file.getvalue(), *stages[SEAT.stage].suspensions[:1]):

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-from rich.console import Console
-
 from actors.interface.status import VoteStatus
 from actors.run_events.base import Severity
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.incidents.incident import Notice
 from orchestrator.telemetry.incidents.log import LongPause
 from orchestrator.telemetry.page.timeline import tone
@@ -20,7 +19,7 @@ def test_a_paused_run_shows_the_reason_and_the_lost_voters() -> None:
     assert vote_lines(calm) == []
     votes = tuple(VoteStatus(name, name, 1, why) for name, why in (("ada", ""), ("ben", "cannot be reached")))
     paused = dataclasses.replace(calm, paused="1 of 2 voters are reachable", committed_view=3, votes=votes)
-    console = Console(width=160, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
+    console = PlainConsole(width=160, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
     console.print(render_status(paused))
     text = console.export_text()
     assert "PAUSED: 1 of 2 voters are reachable" in text

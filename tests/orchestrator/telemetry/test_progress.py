@@ -17,6 +17,7 @@ from rich.console import Console
 from actors.interface.status import Event
 from actors.run_events.base import Severity
 from actors.steps.consensus.commit_record import LocalSteps
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.standard_streams import others_write_to
 from orchestrator.telemetry.incidents.incident import Notice
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
@@ -31,7 +32,7 @@ CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 def terminal(width: int = 80) -> Console:
     """Return a console that behaves like a terminal and writes into memory."""
-    return Console(file=io.StringIO(), width=width, height=40, force_terminal=True, color_system="truecolor")
+    return PlainConsole(file=io.StringIO(), width=width, height=40, force_terminal=True, color_system="truecolor")
 
 
 def written(console: Console) -> list[str]:
@@ -107,7 +108,7 @@ def test_log_lines_stay_out_of_the_live_display(monkeypatch: pytest.MonkeyPatch,
     with open(2, "w", closefd=False) as errors, others_write_to(tmp_path / "log"):
         monkeypatch.setattr(sys, "stderr", errors)
         handlers = [logging.StreamHandler()]
-        progress = LiveProgress(Console(width=80, force_terminal=True, file=screen), "r", 5)
+        progress = LiveProgress(PlainConsole(width=80, force_terminal=True, file=screen), "r", 5)
         handlers.append(logging.StreamHandler())
         for handler in handlers:
             logger.addHandler(handler)
@@ -119,7 +120,7 @@ def test_log_lines_stay_out_of_the_live_display(monkeypatch: pytest.MonkeyPatch,
 
 
 def test_line_progress_prints_one_line_per_step() -> None:
-    console = Console(file=io.StringIO(), width=80)
+    console = PlainConsole(file=io.StringIO(), width=80)
     progress = LineProgress(console, 20)
     progress.phase("starting Ray")
     members = runs.participants(4, 2)
@@ -169,7 +170,7 @@ def test_the_steps_of_a_round_are_shown_while_it_runs_and_once(live: tuple[LiveP
 
 
 def test_auto_chooses_the_display_by_the_console() -> None:
-    assert isinstance(make_progress("auto", Console(file=io.StringIO())), LineProgress)
+    assert isinstance(make_progress("auto", PlainConsole(file=io.StringIO())), LineProgress)
     live = make_progress("auto", terminal())
     live.close()
     assert isinstance(live, LiveProgress)
@@ -178,13 +179,13 @@ def test_auto_chooses_the_display_by_the_console() -> None:
 
 
 def test_a_terminal_that_cannot_move_its_cursor_gets_lines() -> None:
-    dumb = Console(file=io.StringIO(), force_terminal=True, _environ={"TERM": "dumb"})
+    dumb = PlainConsole(file=io.StringIO(), force_terminal=True, _environ={"TERM": "dumb"})
     assert isinstance(make_progress("auto", dumb), LineProgress)
 
 
 def test_every_event_is_printed_only_if_the_user_wants_details() -> None:
     for verbose in (False, True):
-        console = Console(file=io.StringIO(), width=80)
+        console = PlainConsole(file=io.StringIO(), width=80)
         progress = make_progress("lines", console, verbose=verbose)
         progress.event(LOST)
         assert written(console) == (["  hana: lost: no answer [bold] [2J", ""] if verbose else [""])
@@ -192,7 +193,7 @@ def test_every_event_is_printed_only_if_the_user_wants_details() -> None:
 
 def test_a_log_says_now_and_then_for_whom_the_run_waits() -> None:
     now = 100.0
-    console = Console(file=io.StringIO(), width=80)
+    console = PlainConsole(file=io.StringIO(), width=80)
     progress = LineProgress(console, clock=lambda: now)
     for now, who in ((100, "a, b"), (101, "b"), (130, "b"), (160, "b"), (161, "")):  # noqa: B007
         progress.phase(f"waiting for participants: {who}" if who else "all are here")

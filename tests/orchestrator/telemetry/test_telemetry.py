@@ -18,13 +18,13 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import Event, MeshStatus, VoteStatus
 from actors.run_events.base import Severity
 from actors.run_events.driver import DataFound
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.storage.retry import RetryPolicy
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import read_journal
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.incidents.incident import Incident
@@ -76,7 +76,7 @@ def open_telemetry(folder: Path, config: TelemetryConfig = QUIET, **more: Any) -
         resolved_config={"a": 1},
         command="train",
         total_steps=3,
-        console=Console(file=io.StringIO()),
+        console=PlainConsole(file=io.StringIO()),
         **more,
     )
 
@@ -305,7 +305,7 @@ def test_ray_metrics_do_nothing_without_ray(monkeypatch: pytest.MonkeyPatch) -> 
 def test_the_terminal_says_once_that_an_output_has_failed(tmp_path: Path, name: str, breaks: str) -> None:
     terminal = io.StringIO()
     options = {"run_id": "x", "folder": tmp_path, "resolved_config": {}, "command": "", "total_steps": 3}
-    telemetry = Telemetry.open(QUIET, console=Console(file=terminal), **options)
+    telemetry = Telemetry.open(QUIET, console=PlainConsole(file=terminal), **options)
     telemetry.add(name, lambda: RecordingSink(breaks))
     play(telemetry)
     assert terminal.getvalue().count(f"! {name} is disabled: OSError: no room") == 1

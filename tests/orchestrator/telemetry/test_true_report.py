@@ -6,13 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import ContributorStatus, Event, RunPhase
 from actors.run_events.driver import NewcomerStarted, ParticipantKilled
 from actors.run_events.membership import MemberDied
 from actors.run_events.planning import ViewChanged
 from actors.run_events.run_end import RunStopping
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.run_profile import status_bottleneck
 from orchestrator.telemetry.report.report import Report
@@ -37,7 +37,7 @@ class Run:
         self.report = Report("run", clock=self.clock, total_steps=100)
         self.telemetry = Telemetry(self.report, clock=self.clock)
         self.terminal = io.StringIO()
-        self.telemetry.add("progress", lambda: LineProgress(Console(file=self.terminal, width=300), 100))
+        self.telemetry.add("progress", lambda: LineProgress(PlainConsole(file=self.terminal, width=300), 100))
         self._records = runs.commits(100, MEMBERS)
 
     def train(self, steps, **busy):

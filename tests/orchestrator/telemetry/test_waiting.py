@@ -6,7 +6,6 @@ import io
 from dataclasses import replace
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import AwaitedStatus, RunPhase, VoteStatus
 from actors.run_events.checkpoints import TrusteesAwaited
@@ -16,6 +15,7 @@ from actors.run_events.parameters import SnapshotRestored
 from actors.run_events.participant import ProcessRestarted
 from actors.run_events.planning import RolledBack
 from orchestrator.club.folder.start import RESTART_S
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.incidents.waiting import only_way, waiting_for
@@ -41,7 +41,7 @@ def club(number, stages, *away, **changes):
 
 
 def watched():
-    clock, console = runs.Clock(), Console(file=io.StringIO(), width=160)
+    clock, console = runs.Clock(), PlainConsole(file=io.StringIO(), width=160)
     config = {"mesh": {"hosted": True}, "model": {"pretrained": "org/<Smol>"}}
     report = Report("club", config=config, clock=clock, total_steps=100)
     telemetry = Telemetry(report, clock=clock)
@@ -117,7 +117,7 @@ def test_terminal_page_and_status_name_who_is_away_without_alarm():
 )
 def test_nobody_is_missed_while_a_club_may_be_changing_its_version(run_s, state, calm_s):
     clock = runs.Clock()
-    console = Console(file=io.StringIO(), width=160)
+    console = PlainConsole(file=io.StringIO(), width=160)
     lines = LineProgress(console, clock=clock)
     whole = club(2, 2)
     ada, ben = whole.participants
@@ -136,7 +136,7 @@ def test_nobody_is_missed_while_a_club_may_be_changing_its_version(run_s, state,
 )
 def test_the_live_display_names_nobody_in_the_first_minute_of_a_club(hosted, seconds, is_named):
     clock = runs.Clock()
-    console = Console(file=io.StringIO(), width=160)
+    console = PlainConsole(file=io.StringIO(), width=160)
     live = LiveProgress(console, clock=clock)
     status = club(2, 2, "ben", hosted=hosted)
     live.status(status)
@@ -153,7 +153,7 @@ def test_the_live_display_names_nobody_in_the_first_minute_of_a_club(hosted, sec
 )
 def test_a_club_that_is_starting_misses_nobody_for_a_minute(display, hosted, seconds, is_named):
     clock = runs.Clock()
-    console = Console(file=io.StringIO(), width=160)
+    console = PlainConsole(file=io.StringIO(), width=160)
     progress = display(console, clock=clock)
     status = club(2, 2, "ben", phase="starting", hosted=hosted)
     clock.now += seconds

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 from huggingface_hub import constants, hf_hub_download
-from rich.console import Console
 
 from actors.interface.status import Event
 from actors.shards import source_weights
 from benchmarks.large.shapes import write_model
 from benchmarks.testbed.hub import COMMIT, NAME, serving
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.terminal.weight_bars import WeightBars
 from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.config import ModelConfig
@@ -117,7 +117,7 @@ def test_a_rate_limit_is_awaited_and_never_means_that_a_file_is_missing(model, s
 def test_a_participant_has_a_bar_while_it_downloads_and_quantises(model, monkeypatch):
     monkeypatch.setattr(source_weights, "BAR_S", 0)
     spec = dataclasses.replace(base_spec(3, 1), model=dataclasses.replace(model, lora_rank=2, frozen="int8"))
-    bars, console = WeightBars(), Console(file=io.StringIO(), width=80)
+    bars, console = WeightBars(), PlainConsole(file=io.StringIO(), width=80)
 
     def show(event):
         bars.take(Event.of(event, 0.0, "Ada"))

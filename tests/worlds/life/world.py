@@ -17,6 +17,7 @@ from orchestrator.cli.joining.ticket import print_ticket
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.people.governance import Governance
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testing.trace import Trace
@@ -100,7 +101,7 @@ class LifeWorld(MachineWorld):
 
     def console(self, machine: Machine) -> Console:
         """Return a terminal whose lines go into the trace."""
-        return Console(file=_Terminal(partial(self.tell, machine)), width=1000)
+        return PlainConsole(file=_Terminal(partial(self.tell, machine)), width=1000)
 
     def type(self, machine: Machine, command: Callable[[], object]) -> None:
         """Let a person type a command now, if her machine is on, and repeat it from now on."""

@@ -20,7 +20,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
 from rich.progress import MofNCompleteColumn, Progress
 
 from actors.messaging.registry import build_registry
@@ -31,6 +30,7 @@ from actors.steps.core import effects, events
 from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
 from actors.transport.wire.errors import WireError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.testing.world import DOWN, Node
 from tests.worlds.steps.world import StepWorld
 
@@ -109,7 +109,7 @@ class LongWorld(StepWorld):
         step = 0
         since = self.now
         columns = (*Progress.get_default_columns(), MofNCompleteColumn())
-        with Progress(*columns, console=Console(stderr=True), disable=not progress, refresh_per_second=1) as bar:
+        with Progress(*columns, console=PlainConsole(stderr=True), disable=not progress, refresh_per_second=1) as bar:
             task = bar.add_task("steps", total=size.steps)
             while step < size.steps:
                 self.run(1.0)

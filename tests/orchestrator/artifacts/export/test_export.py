@@ -15,7 +15,6 @@ import pytest
 import tokenizers
 import torch
 import transformers
-from rich.console import Console
 from safetensors.torch import load_file
 
 from orchestrator.artifacts.export import safetensors_files
@@ -24,6 +23,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.bpe import train_bpe
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.preparation.resolve import resolve_config
 from sharding.model.sampling import GREEDY
 from sharding.pretrained.families import model_settings
@@ -143,7 +143,9 @@ def test_a_model_with_narrow_boundaries_brings_its_modelling_file(settings, monk
 @pytest.mark.parametrize(("ratio", "is_said"), [(6, False), (16, True)])
 def test_a_run_says_at_its_start_that_it_will_be_no_plain_llama(ratio, is_said, capsys):
     Path("corpus.txt").write_text(TEXT)
-    resolve_config(load(None, ["data.source=corpus.txt", "codec.name=transform", f"codec.ratio={ratio}"]), Console())
+    resolve_config(
+        load(None, ["data.source=corpus.txt", "codec.name=transform", f"codec.ratio={ratio}"]), PlainConsole()
+    )
     assert ("no plain Llama" in capsys.readouterr().out) == is_said
 
 

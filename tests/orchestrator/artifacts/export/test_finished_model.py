@@ -14,7 +14,6 @@ import torch
 import transformers
 from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
-from rich.console import Console
 
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
@@ -25,6 +24,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.inference.answering.own_vocabulary import own_vocabulary
 from orchestrator.inference.evaluation.harness import HarnessModel
 from orchestrator.inference.gateway.vocabulary import Vocabulary
@@ -69,7 +69,7 @@ def exported(folder="out"):
 
 def said_at_the_start(config):
     said = io.StringIO()
-    resolve_data(config, Console(file=said))
+    resolve_data(config, PlainConsole(file=said))
     return said.getvalue()
 
 

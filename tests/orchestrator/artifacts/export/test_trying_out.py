@@ -6,10 +6,10 @@ import dataclasses
 import shlex
 
 import pytest
-from rich.console import Console
 
 from orchestrator.artifacts.export.generation import load_model
 from orchestrator.cli.main import main
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.trying_out import ANSWER_TOKENS, show_model_in_use
 from sharding.model.sampling import GREEDY
 from tests.orchestrator.artifacts.export.runs import base_model, loaded, train
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 
 def last_lines(config, url):
-    console = Console(record=True, width=1000)
+    console = PlainConsole(record=True, width=1000)
     show_model_in_use(dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, url=url)), console)
     return console.export_text().splitlines()
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
-from rich.console import Console
 
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
@@ -19,6 +18,7 @@ from orchestrator.artifacts.verification.progress import reading_progress
 from orchestrator.artifacts.verification.proven_run import follow
 from orchestrator.config.loading import shared_values
 from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.ledger.cuts import cut_folder, first_era
 from orchestrator.telemetry.ledger.genesis import fingerprint, founding_text
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
@@ -105,7 +105,7 @@ def test_steps_that_were_given_up_do_not_stand_in_for_those_of_a_missing_cut(cut
 def test_an_earlier_cut_is_not_read_again_for_its_steps_and_a_terminal_shows_each_reading(cuts):
     cuts.write(0, None, range(5))
     ledger = Ledger(cuts.write(2, (0, 4), range(4, 6)))
-    with reading_progress(Console(file=io.StringIO(), force_terminal=True)) as shown:
+    with reading_progress(PlainConsole(file=io.StringIO(), force_terminal=True)) as shown:
         decisions = shown(ledger)
         with mock.patch.object(decisions.progress, "update") as update:
             training = ProvenTraining(cuts.report, ledger.genesis, decisions, follow(ledger.genesis, decisions), shown)

@@ -10,7 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from actors.club.decision_archive import PENDING, DecisionArchive, pages_of, publish, write_page
 from actors.participant.decision_history import DecisionHistory
@@ -18,6 +17,7 @@ from actors.participant.stored_proofs import packed
 from actors.steps.consensus.decision import Decision
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.features import missed_records
 from orchestrator.run.features.missed_records import MissedRecords
 from orchestrator.run.participants.report import open_telemetry, report_folder
@@ -56,7 +56,7 @@ class Machine:
 
     def drive(self, first, last, *, resume=True, genesis=None, killed=False):
         """See these slots, and return what is printed. A driver that is `killed` does not write its last report."""
-        console = Console(file=io.StringIO(), width=200)
+        console = PlainConsole(file=io.StringIO(), width=200)
         telemetry = open_telemetry(self.config, self.folder, "", console, resume=resume)
         telemetry.begin(genesis or self.run.genesis)
         missed = MissedRecords(self.config, telemetry.recovered)

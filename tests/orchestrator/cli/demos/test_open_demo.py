@@ -15,7 +15,6 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
-from rich.console import Console
 
 from orchestrator.cli.demos import janitor, open_demo
 from orchestrator.cli.demos.machines import Lab, Machine, free_ports
@@ -24,6 +23,7 @@ from orchestrator.cli.demos.open_config import CONFIG, exact_control, load_open_
 from orchestrator.cli.demos.page_server import served
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_settings, as_yaml, load
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.public_page.summary import Joining, Row, Stage, Summary
 
 SLEEP = "import time; time.sleep(600)"
@@ -45,7 +45,7 @@ def report(**changes) -> dict:
 
 
 def printed(renderable) -> str:
-    console = Console(width=200)
+    console = PlainConsole(width=200)
     with console.capture() as capture:
         console.print(renderable)
     return " ".join(capture.get().split())
@@ -190,7 +190,7 @@ def test_a_part_that_fails_ends_the_demo_with_its_last_words(tmp_path, monkeypat
 
 
 def test_a_run_that_finishes_just_as_the_time_is_up_is_no_failure(tmp_path, monkeypatch):
-    demo = open_demo._Demo(load_open_demo([]), tmp_path, tmp_path, "", Console(quiet=True))
+    demo = open_demo._Demo(load_open_demo([]), tmp_path, tmp_path, "", PlainConsole(quiet=True))
     job = Mock(exit_code=None)
     demo._watched = dict.fromkeys(open_demo.STRANGERS, Mock(exit_code=None))
 

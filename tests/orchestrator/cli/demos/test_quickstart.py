@@ -8,7 +8,6 @@ import math
 from types import SimpleNamespace
 
 import pytest
-from rich.console import Console
 
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.cli.demos import quickstart as command
@@ -22,6 +21,7 @@ from orchestrator.data.config import EXAMPLE_SPEECHES, DataConfig
 from orchestrator.data.corpus import speeches
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.participants.specs import churn_schedule
 from orchestrator.run.preparation.resolve import resolve_config
 from tests.orchestrator.telemetry import runs
@@ -146,6 +146,6 @@ def test_peers_that_count_a_microbatch_too_few_fail_the_command(tmp_path, monkey
                 sinks[0].commit(step(number, loss))
             return 0
 
-        return command.run_quickstart(quickstart, simulate, Console(quiet=True))
+        return command.run_quickstart(quickstart, simulate, PlainConsole(quiet=True))
 
     assert (exit_code(4), exit_code(3)) == (0, 1)

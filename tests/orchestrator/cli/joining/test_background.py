@@ -13,7 +13,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from rich.console import Console
 
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, Allowance
 from actors.limits.config import LimitsConfig
@@ -21,6 +20,7 @@ from actors.participant.process_lifetime import ProcessLifetime
 from actors.participant.storage.state_dir import joined_folder
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining import background
 from orchestrator.run.joining.background import Waiting, comes_back, service_unit
 from orchestrator.run.local.join_lock import only_join
@@ -36,7 +36,9 @@ def joined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def waiting(sleep: Callable[[float], None], said: io.StringIO | None = None) -> Waiting:
-    return Waiting(joined_folder("a-run", "amber-otter"), lambda why: None, Console(file=said or io.StringIO()), sleep)
+    return Waiting(
+        joined_folder("a-run", "amber-otter"), lambda why: None, PlainConsole(file=said or io.StringIO()), sleep
+    )
 
 
 def test_a_command_that_waits_is_the_only_one_and_can_be_seen_and_ended(
@@ -50,7 +52,9 @@ def test_a_command_that_waits_is_the_only_one_and_can_be_seen_and_ended(
 
     main(["pause"])
     with only_join(joined) as note, pytest.raises(KeyboardInterrupt):
-        Waiting(joined, note, Console(file=io.StringIO()), meanwhile).until_allowed(Allowance(LimitsConfig(), joined))
+        Waiting(joined, note, PlainConsole(file=io.StringIO()), meanwhile).until_allowed(
+            Allowance(LimitsConfig(), joined)
+        )
     assert main(["resume"]) == 0 and "after the next `tessera join`" in capsys.readouterr().out
     with only_join(joined):
         assert not (joined / LEAVE).exists()

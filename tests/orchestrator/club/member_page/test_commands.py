@@ -9,7 +9,6 @@ import zipfile
 from types import SimpleNamespace
 
 import pytest
-from rich.console import Console
 
 from actors.limits.allowance import LEAVE
 from checkpoint.kept import has_wish
@@ -21,6 +20,7 @@ from orchestrator.club.member_page.command_routes import KINDS, CommandRoutes
 from orchestrator.club.member_page.jobs import Jobs
 from orchestrator.club.versions.contributions import Contributions
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.role import RunEnded
@@ -101,7 +101,7 @@ def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finishe
     monkeypatch.setenv(club_system.COMMAND_BEFORE, "[]")  # so that it is deleted afterwards
     monkeypatch.setattr(INTERRUPTED, "is_set", lambda: end == "Ctrl+C")
     folder = site_folder(finished.at("Olga"))
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     machine = club_system.ThisMachine("tessera host")
     try:
         with machine.command(folder, RunConfig(), console):

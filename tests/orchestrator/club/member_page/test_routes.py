@@ -50,13 +50,14 @@ CHANGES = [
 RESTARTING = """
 import socket, sys
 from pathlib import Path
+from orchestrator.environment.output.console import PlainConsole
 from rich.console import Console
 from orchestrator.config.run_config import RunConfig
 from orchestrator.club.life.events import RunEnded
 from tessera.club_system import ThisMachine
 
 folder, machine = Path(sys.argv[1]), ThisMachine("")
-with machine.command(folder, RunConfig(), Console()):
+with machine.command(folder, RunConfig(), PlainConsole()):
     socket.create_connection(("127.0.0.1", int(sys.argv[2]))).close()
     if machine.is_restarted:
         (folder / "leave").touch()
@@ -65,7 +66,7 @@ try:
     print("free", flush=True)
 except OSError:
     print("taken", flush=True)
-machine.ended(folder, RunEnded("stopped"), Console(), restarts=not machine.is_restarted)
+machine.ended(folder, RunEnded("stopped"), PlainConsole(), restarts=not machine.is_restarted)
 """
 
 

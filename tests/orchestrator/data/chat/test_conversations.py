@@ -7,7 +7,6 @@ import json
 
 import numpy as np
 import pytest
-from rich.console import Console
 
 from actors.interface.counted_tokens import plain_ids
 from orchestrator.config.run_config import RunConfig
@@ -15,6 +14,7 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import conversation_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.train_config import TrainConfig
 from tests.orchestrator.data.corpus.test_formats import parquet
@@ -100,7 +100,7 @@ def test_the_start_says_what_is_cut_and_left_out(tmp_path):
         *rows_of("messages", [*PAIRS, ("a", "b" * 100), ("a" * 100, "b"), ("a" * 200, "b")]),
         {"messages": messages("a", "b")[:2]},
     ]
-    console = Console(record=True)
+    console = PlainConsole(record=True)
     resolve_data(RunConfig(data=data(write(tmp_path / "rows.jsonl", rows)), train=TRAIN), console)
     said = console.export_text()
     assert "24 conversations" in said

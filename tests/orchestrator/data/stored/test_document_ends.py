@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 import tokenizers
-from rich.console import Console
 
 from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.resolve import resolve_data
 from tests.orchestrator.artifacts.export.runs import SMALL, train
@@ -55,7 +55,7 @@ def stored(layout: str, documents: list[np.ndarray]) -> str:
 
 def started(*settings: str):
     """Return the separator of the run, and its warnings."""
-    config = resolve_data(configured(INSTRUCT, *settings), Console(file=(said := io.StringIO())))
+    config = resolve_data(configured(INSTRUCT, *settings), PlainConsole(file=(said := io.StringIO())))
     return config.model.separator_id, "".join(line for line in said.getvalue().splitlines() if "Warning" in line)
 
 

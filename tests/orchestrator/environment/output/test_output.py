@@ -127,7 +127,7 @@ def test_a_file_gets_no_cursor_movements_and_colours_only_if_forced(
     monkeypatch.setattr(sys, "stdout", file)
     with standard_console() as console:
         assert not console.is_terminal
-        console.print("[red]text[/]")
+        console.print("text", style="red")
     assert "text" in file.getvalue() and forbidden not in file.getvalue()
     assert ("\x1b[31m" in file.getvalue()) is (colour == "FORCE_COLOR")
 

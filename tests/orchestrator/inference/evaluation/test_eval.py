@@ -12,7 +12,6 @@ import pytest
 import torch
 import transformers
 from lm_eval.tasks import TaskManager
-from rich.console import Console
 
 from actors.inference.serving.grants import ScoreRules
 from actors.inference.serving_setup import score_rules
@@ -24,6 +23,7 @@ from orchestrator.artifacts.trustee.key_folder import KeyFolder
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.inference.evaluation.command import evaluate
 from orchestrator.inference.evaluation.grants import read_grant
 from orchestrator.inference.evaluation.targets import served_target
@@ -105,7 +105,7 @@ def test_tasks_score_the_same_through_the_stages_once_two_trustees_have_granted_
         assert main(["trustee", "grant", "store", "--tokens", "5000", "--key", key]) == 0
         with asyncio.Runner() as runner:
             return evaluate(
-                served_target(world, runner, vocabulary, read_grant(Path("scores.grant"))), options, Console()
+                served_target(world, runner, vocabulary, read_grant(Path("scores.grant"))), options, PlainConsole()
             )
 
     with pytest.raises(ValueError, match="of 2 trustees, and has 1"):

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from rich.console import Console
 
 from actors.limits.allowance import LEAVE, PAUSE, USAGE
 from actors.participant.storage.state_dir import delete_owner, joined_folder, joined_folders
@@ -23,6 +22,7 @@ from orchestrator.cli.joining.command import JOINED_RUN
 from orchestrator.cli.joining.join import How
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.admission.client import DoorClient
 from orchestrator.open_run.admission.messages import Answer
 from orchestrator.open_run.contributor import minimums
@@ -87,7 +87,7 @@ class Home(ProcessSystem):
 
     def join(self, *settings, name="Ada"):
         self.is_restarted = False
-        console = Console(file=self.terminal, width=300)
+        console = PlainConsole(file=self.terminal, width=300)
         while True:
             with contextlib.suppress(StartsAgainError):
                 return command.contribute(line_of(), name, "", settings, How.HERE, console, system=self)
@@ -291,7 +291,7 @@ def test_a_machine_that_falls_short_is_told_by_how_much(config):
 
 def waiting_in(folder):
     folder.mkdir(parents=True, exist_ok=True)
-    return Waiting(folder, lambda why: None, Console(quiet=True), lambda seconds: None)
+    return Waiting(folder, lambda why: None, PlainConsole(quiet=True), lambda seconds: None)
 
 
 @pytest.mark.parametrize(("rates", "found"), [([2, 0, 20], 20), ([2, 3, 2, 1], 3), ([0] * 24, 0)])

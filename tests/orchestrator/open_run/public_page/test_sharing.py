@@ -14,7 +14,6 @@ from unittest import mock
 
 import pytest
 from PIL import Image
-from rich.console import Console
 
 from actors.interface.status import Event, RunPhase
 from actors.run_events.leadership import StepPaused
@@ -23,6 +22,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.environment.installation.versions import VERSION
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.admission.preflight import site_warnings
 from orchestrator.open_run.public_page import publisher
 from orchestrator.open_run.public_page.costs import joining_costs
@@ -198,7 +198,7 @@ def test_the_status_of_a_page_is_repeated_while_it_is_watched(run, monkeypatch, 
 )
 def test_the_status_of_a_page_is_an_exit_code(run, capsys, changes, age_s, code, words):
     run.writer().publish(replace(run.now, updated=time.time() - age_s, **changes))
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     assert is_page(str(run.page)) and not is_page("open")
     assert (
         page_status(str(run.page), console, False) == page_status(str(run.page / "index.html"), console, True) == code

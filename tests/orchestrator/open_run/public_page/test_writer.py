@@ -12,7 +12,6 @@ from dataclasses import replace
 from fractions import Fraction
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import ContributorStatus
 from actors.steps.consensus.decision import Decision
@@ -23,6 +22,7 @@ from orchestrator.artifacts.shares.lineage import lineage_of
 from orchestrator.artifacts.shares.statement import Statement
 from orchestrator.artifacts.shares.stored_runs import StoredRuns
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.evaluations import Figure
 from orchestrator.open_run.public_page import publisher, writer
 from orchestrator.open_run.public_page.check import check_page
@@ -281,7 +281,7 @@ def test_the_page_and_tessera_shares_round_a_share_alike(run):
     stored = StoredRuns()
     stored.search([run.report])
     thirds = [Share(name, training=Fraction(1, 3)) for name in ("Ada", "Ben", "Cy")]
-    console = Console(file=io.StringIO(), width=200)
+    console = PlainConsole(file=io.StringIO(), width=200)
     Statement(lineage_of(stored, stored.add(run.report)), SharesConfig(), thirds, None, ()).show(console)
     page = render_public_page(replace(run.now, leaderboard=[Row(1, ADA, "Ada", 1, 0.33333333, 1)]))
     assert console.file.getvalue().count("33.33%") == 3 and 'data-cell="share">33.33%' in page

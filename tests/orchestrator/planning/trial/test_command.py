@@ -12,10 +12,10 @@ from xml.etree import ElementTree
 
 import pytest
 import torch
-from rich.console import Console
 
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.trial import command, training, tuning
 from orchestrator.planning.trial.arms import Arm, Role
 from orchestrator.planning.trial.candidates import Candidate
@@ -35,7 +35,7 @@ def trial(folder, *settings, others=()):
     options = command.TrialOptions(1e9, replicas=2, with_frozen=True)
     with few_steps():
         return command.run_trial(
-            with_parts(load(CONFIG, common)), options, folder, Console(file=io.StringIO()), candidates
+            with_parts(load(CONFIG, common)), options, folder, PlainConsole(file=io.StringIO()), candidates
         )
 
 

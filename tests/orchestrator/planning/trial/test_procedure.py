@@ -8,10 +8,10 @@ import math
 from xml.etree import ElementTree
 
 import pytest
-from rich.console import Console
 
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.trial.arms import Role, arms_of, tried_settings
 from orchestrator.planning.trial.candidates import Candidate, bytes_per_token, candidate_settings
 from orchestrator.planning.trial.comparison import comparison_plot, comparison_table
@@ -154,7 +154,7 @@ def test_a_log_gets_a_line_every_minute_with_the_time_that_is_left():
     steps = plain.config.train.steps
     log = io.StringIO()
     now = 0.0
-    progress = TrialProgress([plain], Console(file=log), lambda: now)
+    progress = TrialProgress([plain], PlainConsole(file=log), lambda: now)
     with progress.training(plain) as show:
         for done in range(steps - 599, steps + 1):  # it continues, with a step a second
             now += 1

@@ -9,8 +9,8 @@ from xml.etree import ElementTree
 
 import pytest
 from pydantic import TypeAdapter
-from rich.console import Console
 
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.trial.arms import Role
 from orchestrator.planning.trial.display import loss_table, plot, sample_table
 from orchestrator.planning.trial.results import Results, Trained
@@ -69,7 +69,7 @@ def test_stored_results_give_their_answer_again():
 def test_what_a_model_writes_stays_text():
     found = results()
     trainings = [replace(trained, sample="[/bold] \x1b[2J") for trained in found.trainings]
-    console = Console()
+    console = PlainConsole()
     with console.capture() as printed:
         console.print(sample_table(replace(found, trainings=trainings)))
     assert "[/bold] [2J" in printed.get()

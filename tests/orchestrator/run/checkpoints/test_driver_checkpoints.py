@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.store import Store
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run import driver
 from orchestrator.run.ending.errors import RunFailedError
 from tests.checkpoint.support.small_checkpoint import save
@@ -99,7 +99,7 @@ def test_a_run_claims_its_store_and_fails_if_the_final_checkpoint_is_not_there(s
         return "finished"
 
     screen = io.StringIO()
-    scene.console = Console(file=screen, width=300)
+    scene.console = PlainConsole(file=screen, width=300)
     scene.results = [lambda: train(10), lambda: train(20)]
     settings = ["train.steps=20", f"checkpoint.url={tmp_path / 'store'}", f"checkpoint.resume={tmp_path / 'store'}"]
     assert scene.run(*settings)[0] == 1

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from actors.interface.status import Event
 from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.checkpoints import final_checkpoint
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from tests.checkpoint.support.small_checkpoint import save, write
@@ -25,7 +25,7 @@ NO_ROOM = Event(0.0, FAILED.kind, "amber-bear", FAILED.sentence, FAILED.fields()
 def shown(url: str, capsys: pytest.CaptureFixture[str], *events: Event, finished: bool = True) -> tuple[bool, str]:
     """End a run of twenty steps; return whether all is well, and the printed line."""
     config = load(None, ["run_id=a-run", "train.steps=20", f"checkpoint.url={url}"])
-    well = show_checkpoint(config, events, finished=finished, console=Console(width=500))
+    well = show_checkpoint(config, events, finished=finished, console=PlainConsole(width=500))
     return well, capsys.readouterr().out.strip()
 
 
@@ -79,7 +79,7 @@ def test_a_diverged_final_checkpoint_is_named_as_such(tmp_path: Path, capsys: py
 
 def last_lines(capsys: pytest.CaptureFixture[str], *settings: str, events: Any = (), **how: Any) -> list[str]:
     config = load(None, ["run_id=a-run", "train.steps=40", *settings])
-    assert show_checkpoint(config, events, console=Console(width=500), **{"finished": False, **how})
+    assert show_checkpoint(config, events, console=PlainConsole(width=500), **{"finished": False, **how})
     return capsys.readouterr().out.splitlines()
 
 
@@ -114,5 +114,5 @@ def test_a_host_that_is_stopped_says_what_its_command_would_do(
 ) -> None:
     config = load(None, ["run_id=a-run"])
     config = replace(config, mesh=replace(config.mesh, hosted=True), serve=replace(config.serve, only=serves))
-    assert show_checkpoint(config, [], finished=False, console=Console(width=500))
+    assert show_checkpoint(config, [], finished=False, console=PlainConsole(width=500))
     assert said in capsys.readouterr().out

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.commit import commit
@@ -23,6 +22,7 @@ from checkpoint.storage.urls import is_same_folder
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run import driver
 from orchestrator.run.checkpoints import store_claim
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
@@ -304,7 +304,7 @@ def test_the_command_of_a_finished_run_succeeds_without_training(monkeypatch):
     start(OWN).train(100)
     monkeypatch.setattr(driver, "resolve_config", lambda config, *outputs: config)
     monkeypatch.setattr(driver, "Driver", lambda *given: pytest.fail("it trains"))
-    console = Console(file=io.StringIO())
+    console = PlainConsole(file=io.StringIO())
     assert runs.run_command("train", configured(OWN), "tessera train", console) == 0
     assert "There is nothing left to train" in console.file.getvalue()
 

@@ -9,10 +9,10 @@ import os
 from unittest import mock
 
 import pytest
-from rich.console import Console
 
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.doctor import bus_trial, device_proof
 from orchestrator.run.doctor import machine as machine_checks
 from orchestrator.run.doctor.bus_trial import Bus, bus_gbps, measure_bus
@@ -46,13 +46,13 @@ def machine(monkeypatch, tmp_path):
 
 def doctor(**local):
     output = io.StringIO()
-    code = device_proof.show_proof(LocalConfig(**local), as_json=False, console=Console(file=output))
+    code = device_proof.show_proof(LocalConfig(**local), as_json=False, console=PlainConsole(file=output))
     return code, output.getvalue()
 
 
 def join():
     output = io.StringIO()
-    device_proof.check_own_devices(load(None, ["local.data_parallel=2"]), Console(file=output))
+    device_proof.check_own_devices(load(None, ["local.data_parallel=2"]), PlainConsole(file=output))
     return output.getvalue()
 
 

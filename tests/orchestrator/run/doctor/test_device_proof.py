@@ -8,11 +8,11 @@ import multiprocessing
 import platform
 
 import pytest
-from rich.console import Console
 
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.doctor import device_proof
 from orchestrator.run.doctor.command import check_before_joining
 from orchestrator.run.doctor.trial_result import TrialResult
@@ -49,7 +49,7 @@ def test_an_error_is_recorded_without_personal_details(monkeypatch):
 def test_a_guest_on_the_cpu_runs_no_trial(has_cards, device, monkeypatch):
     monkeypatch.setattr(device_proof, "may_have_cards", lambda: has_cards)
     monkeypatch.setattr(device_proof, "results_of", lambda *_: pytest.fail("it starts processes"))
-    check_before_joining(load(None, [f"local.device={device}"]), Console(file=io.StringIO()))
+    check_before_joining(load(None, [f"local.device={device}"]), PlainConsole(file=io.StringIO()))
 
 
 def test_a_wrong_second_card_does_not_join_and_a_full_one_is_a_warning(monkeypatch):
@@ -57,10 +57,10 @@ def test_a_wrong_second_card_does_not_join_and_a_full_one_is_a_warning(monkeypat
     results[1].compare("gradient", float("nan"), 0.1)
     monkeypatch.setattr(device_proof, "may_have_cards", lambda: True)
     monkeypatch.setattr(device_proof, "results_of", lambda local, names, card: [results[card]])
-    check_before_joining(load(), Console(file=said))
+    check_before_joining(load(), PlainConsole(file=said))
     assert "could not be checked: out of memory" in said.getvalue()
     with pytest.raises(ConfigError, match=r"computes wrongly.*gradient.*local\.device=cpu"):
-        check_before_joining(load(None, ["local.data_parallel=2"]), Console(file=said))
+        check_before_joining(load(None, ["local.data_parallel=2"]), PlainConsole(file=said))
 
 
 @pytest.mark.slow
@@ -71,4 +71,4 @@ def test_a_card_that_torch_cannot_use_is_refused_with_the_line_that_mends_it(mon
     monkeypatch.setattr(device_proof, "has_nvidia_gpu", lambda: True)
     monkeypatch.setattr(device_proof, "SHORT", ("serving",))
     with pytest.raises(ConfigError, match=r"does not take part, because torch .* cannot use .*local\.device=cpu"):
-        check_before_joining(load(), Console(file=io.StringIO()))
+        check_before_joining(load(), PlainConsole(file=io.StringIO()))

@@ -8,13 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
-from rich.console import Console
 
 from actors.limits.allowance import LEAVE, PAUSE
 from actors.participant.storage.state_dir import joined_folder, joined_folders
 from checkpoint.storage import file_lock
 from orchestrator.cli.stop import leave_run
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.contributor import cards
 from orchestrator.open_run.contributor.account import own_account
 from orchestrator.run.joining.background import pause
@@ -116,11 +116,11 @@ def test_pause_and_leave_mean_the_seat_of_this_node(monkeypatch):
     first = joined_folder("lab", "Ada")
     second = joined_folder("lab", "Ada-seat2")
     with on("a"), only_join(first), on("b"), only_join(second):
-        pause("lab", Console(quiet=True), resume=False)
-        leave_run("lab", ["Ada"], "", Console(quiet=True))
+        pause("lab", PlainConsole(quiet=True), resume=False)
+        leave_run("lab", ["Ada"], "", PlainConsole(quiet=True))
         assert [(folder / name).exists() for folder in (first, second) for name in (PAUSE, LEAVE)] == [0, 0, 1, 1]
         with on("login"):
-            pause("lab", Console(quiet=True), resume=False)
+            pause("lab", PlainConsole(quiet=True), resume=False)
         assert (first / PAUSE).exists()
 
 
