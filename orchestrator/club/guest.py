@@ -47,7 +47,7 @@ from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.clock import logging_failures
-from orchestrator.run.joining.role import NothingToDoError
+from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.joining.state_disk import place_state
 from orchestrator.run.joining.ticket_config import WHAT_IS_SENT, greeter, is_void, known_addresses, with_corpus_if_there
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
@@ -141,7 +141,7 @@ class GuestCommand:
             with self._system.advertised(config, self.settings, self._greeter, accepting, self.console) as config:
                 yield with_corpus_if_there(config, self.console)
         except ConfigError as error:  # the host is to hear why this machine's participant has not started
-            self._driver.tell(life.RunEnded("failed", failure=str(error)))
+            self._driver.tell(RunEnded("failed", failure=str(error)))
             raise
 
     @contextlib.contextmanager
@@ -170,7 +170,7 @@ class GuestCommand:
         finally:
             self._stop = None
 
-    def ended(self, end: life.RunEnded) -> bool:
+    def ended(self, end: RunEnded) -> bool:
         """Store how the run has ended, and return whether the command has to start again."""
         self._driver.tell(end)
         return self._restarts

@@ -65,7 +65,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.digest import digest
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.joining.clock import logging_failures
-from orchestrator.run.joining.role import NothingToDoError
+from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.joining.state_disk import place_state
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder
@@ -326,7 +326,7 @@ class HostCommand:
         saved = read_saved(self._folder / self._training.name).addresses
         return [one.removeprefix("tcp:") for one in saved][:MAX_CALLED]
 
-    def ended(self, end: life.RunEnded) -> bool:
+    def ended(self, end: RunEnded) -> bool:
         """Store how the run has ended, and return whether the command has to start again."""
         self._driver.tell(end)
         return self._restarts

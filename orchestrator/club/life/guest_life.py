@@ -9,6 +9,7 @@ from enum import Enum, auto
 from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.life import events as life
+from orchestrator.run.joining.role import RunEnded
 
 WATCH_S = 10.0
 """How often a guest polls the others for their notices (signed announcements of a run) while her run is stalled."""
@@ -143,7 +144,7 @@ class GuestLife:
                 return [life.Say(FOLLOWS), life.StopRun()]
             case State.STOPPING, life.Tick():  # a run that was still starting may have missed it
                 return [life.StopRun()]
-            case ((State.RUNNING | State.STOPPING), life.RunEnded() as end):
+            case ((State.RUNNING | State.STOPPING), RunEnded() as end):
                 return self._ended(now, end)
             case State.REPORTING, life.Answered(answers):
                 return self._report(now, answers)
@@ -327,7 +328,7 @@ class GuestLife:
         told = [life.Correct(one.address, False, self._failure) for one in answers]
         return [*told, life.Wait("this machine tells the host that it could not start"), *self._ask()]
 
-    def _ended(self, now: float, end: life.RunEnded) -> list[life.Effect]:
+    def _ended(self, now: float, end: RunEnded) -> list[life.Effect]:
         notice = self._run_notice
         assert notice is not None
         is_replaced = self.state is State.STOPPING

@@ -13,6 +13,7 @@ from orchestrator.club.life import events as life
 from orchestrator.club.life.goals import Goal, HostRequest, NoRoom, Refusal, Resume, needs_new_run, next_goal
 from orchestrator.club.log.club_log import upgrade_sentence
 from orchestrator.planning.offers import Shortfall
+from orchestrator.run.joining.role import RunEnded
 from orchestrator.telemetry.incidents.incident import names
 
 TELL_S = 10.0
@@ -137,7 +138,7 @@ class HostLife:
                 return self._give_up_if_silent(now)
             case State.STOPPING, life.Tick():  # a run that was still starting may have missed `StopRun`
                 return [life.StopRun()]
-            case ((State.RUNNING | State.STOPPING), life.RunEnded() as end):
+            case ((State.RUNNING | State.STOPPING), RunEnded() as end):
                 return self._ended(end)
         return []
 
@@ -325,7 +326,7 @@ class HostLife:
         reason = shown.failure.rstrip(".")
         return [life.Say(f"{names[0]} could not start: {reason}. The stages are cut again."), life.StopRun()]
 
-    def _ended(self, end: life.RunEnded) -> list[life.Effect]:
+    def _ended(self, end: RunEnded) -> list[life.Effect]:
         assert self._notice is not None
         restarts = self.state is State.STOPPING
         self.state = State.ENDED

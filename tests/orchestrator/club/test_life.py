@@ -26,6 +26,7 @@ from orchestrator.club.life.guest_life import (
 )
 from orchestrator.club.life.host_life import INSPECT_S, RETURN_S, SILENT_S, TELL_S, HostLife
 from orchestrator.planning.offers import Shortfall
+from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.participants.invitations import RunData
 
 FOUNDERS = (Member("o", "Olga", 0, ""), Member("a", "Ada", 1, ""))
@@ -235,7 +236,7 @@ def test_a_guest_asks_only_while_her_run_stands_still_and_follows_a_later_notice
     assert machine.handle(2 * WATCH_S, life.Tick(3)) == [life.Inspect()]
     assert machine.handle(2 * WATCH_S, life.Inspected(begun(TRAINS_1))) == [life.Ask()]
     assert machine.handle(2 * WATCH_S, answer(SERVES_2)) == [life.Say(FOLLOWS), life.StopRun()]
-    assert machine.handle(3 * WATCH_S, life.RunEnded("stopped")) == [life.End(restarts=True)]
+    assert machine.handle(3 * WATCH_S, RunEnded("stopped")) == [life.End(restarts=True)]
 
 
 def test_a_guest_who_has_finished_helps_the_others_to_finish():
@@ -273,7 +274,7 @@ def test_a_host_stores_her_notice_before_anybody_hears_of_it():
     assert machine.handle(2, life.Tick()) == []
     machine.handle(2, life.Told("a"))
     assert machine.handle(3, life.Tick()) == [life.CloseLobby(), life.StartRun(TRAINS_1)]
-    assert machine.handle(9, life.RunEnded("finished")) == [life.MarkFinished(TRAINS_1), life.End(restarts=True)]
+    assert machine.handle(9, RunEnded("finished")) == [life.MarkFinished(TRAINS_1), life.End(restarts=True)]
 
 
 def test_a_founder_who_has_gone_does_not_hold_the_start_up():
@@ -300,7 +301,7 @@ def test_a_host_who_runs_an_old_notice_stops_and_then_adopts_the_later_one():
     assert machine.handle(0, life.Corrected(SERVES_2, b"signed", has_decided=True)) == [life.Inspect()]
     assert kinds(machine.handle(0, life.Inspected(begun(SERVES_1)))) == [life.Say, life.StopRun]
     adopted = life.Keep(SERVES_2, b"signed", has_begun=True)
-    assert machine.handle(5, life.RunEnded("stopped")) == [adopted, life.End(restarts=True)]
+    assert machine.handle(5, RunEnded("stopped")) == [adopted, life.End(restarts=True)]
 
 
 @pytest.mark.parametrize(("shown", "said"), [(TRAINS_1, []), (notice(7, replace(FIRST, run="other")), [life.Say])])
@@ -332,7 +333,7 @@ def test_a_host_who_lacks_a_manifest_trains_on_as_soon_as_she_has_it():
     machine = running_host(begun(SERVES_1, manifests=frozenset()), AGAIN)
     assert machine.handle(INSPECT_S, life.Tick()) == [life.Inspect()]
     assert machine.handle(INSPECT_S, life.Inspected(begun(SERVES_1))) == [life.StopRun()]
-    assert machine.handle(9, life.RunEnded("stopped")) == [life.End(restarts=True)]
+    assert machine.handle(9, RunEnded("stopped")) == [life.End(restarts=True)]
 
 
 @pytest.mark.parametrize(
@@ -354,9 +355,9 @@ def test_a_new_charter_ends_a_run_only_if_that_cannot_follow_it(stored, change, 
 
 
 def test_damage_while_serving_starts_the_club_again_and_ctrl_c_does_not():
-    failed = life.RunEnded("failed", damaged="c1")
+    failed = RunEnded("failed", damaged="c1")
     assert running_host(begun(SERVES_1)).handle(0, failed) == [life.MarkDamaged("c1"), life.End(restarts=True)]
-    interrupted = life.RunEnded("finished", is_interrupted=True)
+    interrupted = RunEnded("finished", is_interrupted=True)
     assert running_host(begun(TRAINS_1)).handle(0, interrupted)[-1] == life.End(restarts=False)
 
 
@@ -385,7 +386,7 @@ def test_no_start_is_advised_for_another_try_of_a_version_that_has_diverged():
 def failed_founder():
     machine = guest(StoredState())
     follows_first_notice(machine, 0)
-    assert machine.handle(1, life.RunEnded("failed", failure="Too little memory.")) == [life.Ask()]
+    assert machine.handle(1, RunEnded("failed", failure="Too little memory.")) == [life.Ask()]
     return machine
 
 
@@ -400,7 +401,7 @@ def test_a_founder_who_fails_before_the_first_step_makes_the_host_cut_again():
     assert olga.handle(20, life.Corrected(TRAINS_1, b"", False, "Too little memory.", "a")) == [life.Inspect()]
     said, stop = olga.handle(20, life.Inspected(StoredState(TRAINS_1)))
     assert "Ada could not start: Too little memory." in said.text and stop == life.StopRun()
-    assert olga.handle(21, life.RunEnded("stopped")) == [life.End(restarts=True)]
+    assert olga.handle(21, RunEnded("stopped")) == [life.End(restarts=True)]
     assert next_goal(StoredState(TRAINS_1), HostRequest(is_restarted=True)).number == 2
 
     assert ada.handle(30, answer(notice(2, FIRST, founders=())))[-1] == life.End(restarts=False)
