@@ -295,7 +295,7 @@ class LiveProgress:
         self._closed = True
         self._live.stop()
         for line in self._stats.summary(outcome, failure, is_plain=self._is_plain):
-            self._live.console.print(line)
+            self._live.console.print(line, soft_wrap=False)
 
     def _check(self) -> None:
         if self._error is not None:
