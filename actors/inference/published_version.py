@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
+from actors.inference.shard_calls import LoadPublished
 from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
 from actors.participant.sealed_store import SealedStore
@@ -58,7 +59,7 @@ class PublishedVersion:
                 keys = await self.sealed.published_keys(self.checkpoint, is_awaited)
                 if keys is None or not is_awaited():
                     continue
-                problem = await self.shards.load_published(self.version, self.checkpoint, keys)
+                problem = await self._read_into_shards(keys)
             except ValueError as error:  # the store's errors are among these
                 problem = str(error)
             if not is_awaited():
@@ -71,3 +72,12 @@ class PublishedVersion:
                 self.report(PublishedNotLoaded(self.spec.name, self.checkpoint.id.commit, problem.rstrip(".")))
             said = problem
             await asyncio.sleep(RETRY_S)
+
+    async def _read_into_shards(self, keys: tuple[bytes, ...]) -> str:
+        """Return why the shards could not read the weights, or an empty text."""
+        problems: list[str] = []
+        if (loading := self.shards.call(LoadPublished(self.checkpoint, keys), problems.extend)) is not None:
+            await asyncio.wait([loading])
+        if not problems:
+            return "its shards have ended"
+        return next(filter(None, problems), "")

@@ -16,6 +16,7 @@ from actors.inference.serving import events as serving
 from actors.inference.serving.protocol import ServingProtocol
 from actors.inference.serving.requests import RouteEnded
 from actors.inference.serving_setup import serving_setup
+from actors.inference.shard_calls import Generate, KeepCopies
 from actors.inference.spent_scores import StoredSpentScores
 from actors.interface.clock import Clock
 from actors.interface.spec import ParticipantSpec
@@ -184,7 +185,7 @@ class ServingDriver:
             case effects.Send(to, message, payload):
                 parts.peers.send(to, message, payload)
             case serving.ComputeBatch(number, batch):
-                parts.shards.generate(batch, partial(self._computed, number))
+                parts.shards.call_when_idle(Generate(batch), partial(self._computed, number))
             case serving.Answered() if effect.update.finish is None:
                 if (receive := self._receivers.get(effect.key)) is not None:
                     receive(effect)
@@ -192,7 +193,7 @@ class ServingDriver:
                 if (receive := self._receivers.pop(effect.key, None)) is not None:
                     receive(effect)
             case serving.KeepVersions(versions):
-                parts.shards.keep_versions(versions)
+                parts.shards.call(KeepCopies(versions), lambda answers: None)
             case RouteEnded():
                 parts.count(effect)
             case effects.Notify(event):
@@ -200,5 +201,5 @@ class ServingDriver:
             case effects.RestartShards(reason):
                 parts.shards.restart(reason)
 
-    def _computed(self, number: int, result: Computed) -> None:
-        self.handle(serving.BatchComputed(number, result))
+    def _computed(self, number: int, answers: list[Computed]) -> None:
+        self.handle(serving.BatchComputed(number, answers[0]))

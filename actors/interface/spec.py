@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -25,6 +26,7 @@ from checkpoint.format.names import ascii_name
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.config import ModelConfig
+from sharding.extensions import Hook
 from sharding.local_config import LocalConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.holders import is_large_stage
@@ -46,6 +48,7 @@ BYTES_PER_FROZEN = 4
 """A frozen parameter has nothing but its value."""
 STATES = "states"
 """The folder with a participant's snapshots."""
+_USES_SHARDS: Hook[Callable[[ParticipantSections], bool]] = Hook("actors", "shard_hooks", "uses_shards")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,9 +62,19 @@ class ParticipantSections(StepSections):
     """With the overrides for this participant applied."""
 
     @property
+    def trains(self) -> bool:
+        """Whether the run trains. Otherwise its members only hold the stages' weights, for an extension."""
+        return not self.serve.only
+
+    @property
+    def shares_shards(self) -> bool:
+        """Whether an extension computes on the shards, and keeps something in their memory."""
+        return any(uses_shards(self) for uses_shards in _USES_SHARDS.all())
+
+    @property
     def site(self) -> Site:
         """What the machine with these settings is to its run."""
-        return Site.of(self.mesh, trains=not self.serve.only, awaited=awaited_founders(self.layout, self.train))
+        return Site.of(self.mesh, trains=self.trains, awaited=awaited_founders(self.layout, self.train))
 
 
 @accepts_aliases(
@@ -146,8 +159,8 @@ class ParticipantSpec(ParticipantSections):
         local = self.local
         if local.device == "auto":  # a GPU that torch cannot use is an error
             local = replace(local, device="cuda" if self.needs.gpus else "cpu")
-        shares_card = 0 < self.needs.gpus < 1 or self.serve.while_training  # what is free there now has other uses
-        if local.activation_checkpointing == "auto" and (shares_card or local.device != "cuda"):
+        shares_gpu = 0 < self.needs.gpus < 1 or self.shares_shards  # what is free there now has other uses
+        if local.activation_checkpointing == "auto" and (shares_gpu or local.device != "cuda"):
             return replace(local, activation_checkpointing=True)
         return local
 

@@ -88,7 +88,7 @@ class TensorAdmission:
             return "the sender serves no stage"
         if isinstance(message, ServingMessage):
             return self._serving.check(stage, message, specs) if specs else None
-        if self._spec.serve.only and specs and not isinstance(message, StateChunk):
+        if not self._spec.trains and specs and not isinstance(message, StateChunk):
             return "this run does not train"
         own = self._spec.stage.index
         if isinstance(message, Recorded):

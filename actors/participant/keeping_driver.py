@@ -140,7 +140,7 @@ class KeepingDriver:
         self._lacked = 0
         self._past_mail: set[str] = set()
         self._mail_at = -math.inf
-        self._continues = not spec.serve.only
+        self._continues = spec.trains
         self._first_step_id = context.step_id
         self._doubted: set[str] = set()
         """The files that the next look verifies again."""

@@ -457,7 +457,7 @@ class ParticipantProcess:
         if runtime is None or protocol is None:
             return f"{describe_stage(self._spec.stage)}, starting"
         stage = describe_stage(runtime.shards.stage)
-        if self._spec.serve.only or not protocol.started:
+        if not self._spec.trains or not protocol.started:
             return stage
         return f"{stage}, step {protocol.step + 1}"
 

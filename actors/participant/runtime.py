@@ -611,7 +611,7 @@ class ParticipantRuntime:
     def phase(self) -> RunPhase:
         """Return how far the run is here; see `EventLog.phase`."""
         phase = self.log.phase(self.protocol)
-        return RunPhase.SERVING if phase is RunPhase.TRAINING and self.spec.serve.only else phase
+        return RunPhase.SERVING if phase is RunPhase.TRAINING and not self.spec.trains else phase
 
     @property
     def alone(self) -> bool:

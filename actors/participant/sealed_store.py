@@ -260,7 +260,7 @@ class SealedStore:
                             paths += [path for part in stages[source].parts for path in data_files(id, source, part)]
                 # A club that only serves starts again with an earlier checkpoint. A training run cannot change its
                 # start.
-                has_way_back = self.spec.serve.only or id != self.spec.checkpoint.resumed
+                has_way_back = not self.spec.trains or id != self.spec.checkpoint.resumed
                 if has_way_back and keeping.is_given_up(id) and not keeping.is_offered(paths):
                     raise CheckpointError(f"no member that is present has a good copy of stage {stage} of {id.folder}.")
                 if not is_told and clock() - began > QUIET_S and not keeping.is_offered(paths):

@@ -95,7 +95,7 @@ def describe_run(
         run_id=spec.run_id,
         phase=runtime.phase(),
         step=protocol.step if protocol else 0,
-        total_steps=0 if spec.serve.only else steering.total_steps,
+        total_steps=steering.total_steps if spec.trains else 0,
         commit=max(0, protocol.commit) if protocol else 0,
         observer=spec.name,
         failure=runtime.failure,

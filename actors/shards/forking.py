@@ -30,6 +30,6 @@ def huge_page_environment() -> dict[str, str]:
 def shard_runtime_env(spec: ParticipantSpec) -> dict[str, dict[str, str]] | None:
     """Return Ray's runtime environment for a shard. One that compiles, serves or has a GPU loads torch differently."""
     name, _, value = os.environ.get(FORKS_SHARDS, "").partition("=")
-    if not name or spec.needs.gpus or spec.local.compile is True or spec.serve.only:
+    if not name or spec.needs.gpus or spec.local.compile is True or not spec.trains:
         return None
     return {"env_vars": {name: value}}

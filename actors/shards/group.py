@@ -8,12 +8,11 @@ from typing import Any, Protocol
 
 import numpy.typing as npt
 
-from actors.interface.serve_config import PublishedCheckpoint
+from actors.shards.extension import ShardCall
 from actors.shards.operations import Answer, Operation
 from actors.steps.core.shard_jobs import Job, NotFinite
 from checkpoint.format.slices import TensorSlice
 from sharding.devices import Device
-from sharding.generation.batch import Batch, Computed
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 Array = npt.NDArray[Any]
@@ -91,19 +90,6 @@ class BuiltStage:
         return sum(one.elements for one in self.state)
 
 
-class GeneratingGroup(Protocol):
-    """What a `ShardGroup` also does in a run that answers requests. It raises the same errors."""
-
-    def generate(self, batch: Batch) -> Awaitable[Computed]:
-        """Start a batch; there is one at a time."""
-
-    def keep_versions(self, versions: tuple[int, ...]) -> Awaitable[None]:
-        """Start to copy and drop weights, in its turn among the operations; see `KeepVersions`."""
-
-    def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> Awaitable[str]:
-        """Start to read a checkpoint's weights as this version. The result says why that has failed, or is empty."""
-
-
 class ShardGroup(Protocol):
     """Jobs and operations run one at a time, in the order in which they are awaited.
 
@@ -119,6 +105,9 @@ class ShardGroup(Protocol):
 
     def submit(self, operation: Operation) -> Awaitable[Answer]:
         """Start an operation on all devices; return their common answer."""
+
+    def call(self, call: ShardCall) -> Awaitable[list[Any]]:
+        """Start an extension's work; return the answer of each rank that takes part."""
 
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""

@@ -5,20 +5,16 @@ from __future__ import annotations
 import dataclasses
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from actors.inference.serving.cache_room import MAX_PARKED_STATES
-from actors.inference.serving.messages import MAX_VERSIONS
-from actors.inference.serving_setup import max_context
 from actors.interface.spec import ParticipantSections, ParticipantSpec, step_setup
 from actors.steps.core.setup import StepSections
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT, schedule_of
 from actors.steps.state_transfer.provider import kept_averages
 from sharding.codecs.gradient_layout import codec_sums
 from sharding.devices import BF16_CAPABILITY
-from sharding.generation.batch import cache_bytes_per_token
-from sharding.generation.memory import serving_memory
+from sharding.extensions import Hook, MissingExtensionError
 from sharding.limits import available_memory
 from sharding.local_config import LocalConfig
 from sharding.measurement.amd import amd_cards
@@ -27,6 +23,10 @@ from sharding.plan.holders import holds_lean, is_large_stage
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.sections import Sections
+
+_AddMemory = Callable[[ParticipantSections, StageSpec, MemoryEstimate | None, bool], MemoryEstimate | None]
+_ADD_MEMORY: Hook[_AddMemory] = Hook("actors", "shard_hooks", "add_memory")
+"""Takes a shard's estimate, which is None without training, and whether it has a GPU. Adds an extension's needs."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +78,7 @@ def holder_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool = 
     run = dataclasses.replace(run, layout=layout, train=train)
     steps = StepSections(**StepSections.taken_from(run))
     is_lean = not on_gpu and holds_lean(run, run.local.compute_type(run.model.dtype, has_bf16=False))
-    if is_lean and steps.has_flowing_rounds and is_large_stage(run, stage) and not run.serve.answers:
+    if is_lean and steps.has_flowing_rounds and is_large_stage(run, stage) and not run.shares_shards:
         return stage_memory(run, stage, on_gpu=False, only_holds=True)
     estimate = member_memory(run, stage, on_gpu=on_gpu)
     if steps.spares_disks:  # its averages are on the disk
@@ -91,17 +91,13 @@ def holder_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool = 
 
 def member_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool) -> MemoryEstimate:
     """Return the same for the participant that would hold a stage with these settings."""
-    serve = run.serve
     duties = {"checkpoints": bool(run.checkpoint.url), "checks": run.consensus.check_share > 0}
-    training = None if serve.only else stage_memory(run, stage, on_gpu=on_gpu, **duties)
-    if training is not None and not serve.while_training:
-        return training
-    per_token = cache_bytes_per_token(run.model, stage, run.local)
-    caches = min(serve.cache_mb << 20, serve.max_requests * max_context(run) * per_token)
-    state = sum(one.state for one in run.model.measured(stage.layers))
-    caches += (serve.max_requests + MAX_PARKED_STATES) * state
-    copies = 1 if serve.published else MAX_VERSIONS
-    return serving_memory(run, stage, caches, on_gpu=on_gpu, training=training, copies=copies)
+    estimate = stage_memory(run, stage, on_gpu=on_gpu, **duties) if run.trains else None
+    for add_memory in _ADD_MEMORY.all():
+        estimate = add_memory(run, stage, estimate, on_gpu)
+    if estimate is None:
+        raise MissingExtensionError.needed_by("A run that does not train")
+    return estimate
 
 
 def most_in_flight(run: Sections) -> int:

@@ -20,10 +20,10 @@ import ray
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from actors.interface.errors import reason
-from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.shards.direct_channel import ChannelClosedError, DirectChannel
+from actors.shards.extension import ShardCall
 from actors.shards.forking import shard_runtime_env
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
 from actors.shards.handover import Handover, Handovers, WrittenResult
@@ -34,7 +34,6 @@ from actors.steps.core.arrays import Float32, KeptGradient, rank_ranges
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameters
 from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import Job, NotFinite
-from sharding.generation.batch import Batch, Computed
 from sharding.plan.pairs import NO_TALLY
 from sharding.plan.tensor_split import proportional_ranges
 
@@ -208,24 +207,12 @@ class RayShardGroup:
             return combine(await self._answers([actor.finish.remote(operation) for actor in self._actors]))
         return answer
 
-    async def generate(self, batch: Batch) -> Computed:
-        """Compute a batch of generation."""
+    async def call(self, call: ShardCall) -> list[Any]:
+        """Carry out an extension's work; return the answer of each rank that takes part."""
+        ranks = len(self._actors) if call.on_all_ranks else self._tensor_parallel
         async with self._order:
-            calls = [self._call(rank, "generate", batch) for rank in range(self._tensor_parallel)]
-        result: Computed = (await self._answers(calls))[0]
-        return result
-
-    async def keep_versions(self, versions: tuple[int, ...]) -> None:
-        """Copy and drop weights for answers."""
-        async with self._order:
-            calls = self._call_all("keep_versions", versions)
-        await self._answers(calls)
-
-    async def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> str:
-        """Read a checkpoint's weights for answers, and return why that has failed."""
-        async with self._order:
-            calls = self._call_all("load_published", version, checkpoint, keys)
-        return next(filter(None, await self._answers(calls)), "")
+            calls = [self._call(rank, "call", call) for rank in range(ranks)]
+        return await self._answers(calls)
 
     async def _shared_vector(self, operation: Operation) -> Float32 | None:
         """Return the vector that the shards write or read in an operation, if any."""

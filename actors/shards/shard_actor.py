@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -20,24 +20,20 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import ray
 
-from actors.inference.processors import SPINS, serving_threads
-from actors.inference.serving.draft_models import draft_source, has_room
-from actors.inference.serving_setup import kept_channels
-from actors.interface.serve_config import PublishedCheckpoint
 from actors.keeping.driver_folder import register_driver_folders
 from actors.shards import direct_channel
 from actors.shards.actor_log import describe_rank, describe_stage, keep_logging
 from actors.shards.blocked_signals import unblock_signals
+from actors.shards.extension import ShardCall, ShardExtension
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
 from actors.shards.idle_worker import IdleWorker
-from actors.shards.memory_fit import free_memory, most_in_flight, participant_memory
+from actors.shards.memory_fit import most_in_flight, participant_memory
 from actors.shards.priority import lower_priority
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart
 from actors.shards.step_tracer import StepTracer
-from actors.shards.storage.part_saver import load_published
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, InnerStep, Recompute
 from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import JobKind
@@ -46,6 +42,8 @@ from checkpoint.format.slices import TensorSlice
 from checkpoint.storage.user_folders import user_folder
 from checkpoint.storage.written_paths import UnusableFolderError
 from sharding.devices import need_no_c_compiler
+from sharding.extensions import Hook, MissingExtensionError
+from sharding.local_config import LocalConfig
 from sharding.measurement.card_lists import follow_ray
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.plan.holders import is_large_stage
@@ -57,7 +55,7 @@ if TYPE_CHECKING:
     from actors.interface.spec import ParticipantSpec
     from actors.shards.operations import Answer, Operation
     from actors.steps.core.shard_jobs import Job
-    from sharding.generation.batch import Batch, Computed
+    from sharding.engine.engine import EngineSpec
 
 ACTIVITIES = {
     JobKind.FORWARD: Activity.FORWARD,
@@ -68,6 +66,14 @@ ACTIVITIES = {
 }
 """What the time of each kind of job counts for. The engine counts parts of it for other activities."""
 COMPILED_CODE = "TORCHINDUCTOR_CACHE_DIR"
+_PREPARE_PROCESS: Hook[Callable[[ParticipantSpec, LocalConfig], LocalConfig]] = Hook(
+    "actors", "shard_hooks", "prepare_process"
+)
+"""Called before torch is imported. Returns the settings with which the rank computes."""
+_EXTENSIONS: Hook[Callable[[ParticipantSpec, LocalConfig], ShardExtension | None]] = Hook(
+    "actors", "shard_hooks", "shard_extension"
+)
+"""Called when the stage is built. Returns None if the extension has no work for the shards in this run."""
 
 
 def _keep_compiled_code() -> None:
@@ -110,14 +116,10 @@ class ShardActor:
         self._rendezvous = rendezvous
         offload_dir = spec.local.offload_dir or str(Path(spec.folder) / "offload")
         self._local = dataclasses.replace(spec.shard_local, offload_dir=offload_dir)
-        if spec.serve.only:
-            os.environ.setdefault("GOMP_SPINCOUNT", SPINS)
-            self._local = dataclasses.replace(self._local, threads=serving_threads(spec))
+        for prepare_process in _PREPARE_PROCESS.all():
+            self._local = prepare_process(spec, self._local)
         self._engine: Any = None
-        self._generator: Any = None
-        """The generator, which computes batches of generation, in a run that answers requests."""
-        self._drafting: Any = None
-        """The generator that computes batches with a draft model, on stage 0."""
+        self._extensions: list[ShardExtension] = []
         self._shard: Any = None
         self._stopwatch = Stopwatch()
         """The stopwatch of the engine, once there is one."""
@@ -154,9 +156,6 @@ class ShardActor:
 
     def _build(self) -> BuiltStage:
         from sharding.engine.engine import EngineSpec, StageEngine
-        from sharding.generation.copies import CommitCopies
-        from sharding.generation.drafting import Drafting, load_draft_model
-        from sharding.generation.engine import ServingEngine
 
         spec = self._spec
         if spec.checkpoint.copies:
@@ -177,16 +176,11 @@ class ShardActor:
             else None,
             memory_share=(spec.needs.gpus or 1.0) * spec.needs.memory_share,
         )
-        if spec.serve.only:
-            self._engine = self._generator = ServingEngine(settings, kept_channels(spec))
-        else:
-            self._engine = StageEngine(settings)
-            self._generator = CommitCopies(self._engine, kept_channels(spec)) if spec.serve.while_training else None
-        drafts = spec.serve.answers and spec.serve.max_drafts and spec.stage.embedding
-        source = draft_source(spec.serve, spec.model) if drafts else ""
-        if source and self._has_room_for_drafts() and (small := load_draft_model(source, self._local)) is not None:
-            self._drafting = Drafting(self._generator, small, spec.model.vocab_size)
-        engine = self._engine
+        made = (make(spec, self._local) for make in _EXTENSIONS.all())
+        self._extensions = [extension for extension in made if extension is not None]
+        engine = self._engine = StageEngine(settings) if spec.trains else self._extensions_engine(settings)
+        for extension in self._extensions:
+            extension.attach(engine)
         keep_small_heap(stage_parameters(spec.model, spec.stage))
         if spec.is_holder and is_large_stage(spec, spec.stage):
             return_freed_memory()
@@ -194,22 +188,21 @@ class ShardActor:
         self._stopwatch = engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
         length = engine.gradient_length
-        hash_ = engine.parameter_hash() if spec.serve.only else self._shard.hash_of_new_state()
+        hash_ = self._shard.hash_of_new_state() if spec.trains else engine.parameter_hash()
         peak = engine.peak_flops()
         built = BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak, (engine.computes_on,))
         return dataclasses.replace(built, slower_way=getattr(engine, "slower_way", ""))
 
-    def _has_room_for_drafts(self) -> bool:
-        free = free_memory()
-        if self._spec.needs.gpus and free.gpus:
-            value_bytes = 2 if self._engine.computes_on.compute_type == "bf16" else 4
-            return has_room(self._spec.serve, self._spec.model, min(free.gpus), value_bytes)
-        return has_room(self._spec.serve, self._spec.model, free.machine, 4)
+    def _extensions_engine(self, settings: EngineSpec) -> Any:
+        for extension in self._extensions:
+            if (engine := extension.make_engine(settings)) is not None:
+                return engine
+        raise MissingExtensionError.needed_by("A run that does not train")
 
     def _explaining_memory(self, *, in_pass: bool = False) -> AbstractContextManager[None]:
         from sharding.engine.device_choice import explaining_memory
 
-        return explaining_memory(self._local, in_pass=in_pass, serves=self._spec.serve.only)
+        return explaining_memory(self._local, in_pass=in_pass, serves=not self._spec.trains)
 
     def run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         """Run a job on this rank's slice of a microbatch."""
@@ -233,30 +226,20 @@ class ShardActor:
         notice = "" if compilation is None else compilation.take_notice()
         return JobResult(out, loss, seconds, self._times(), size, turn, shard.tally, shard.not_finite, logit, notice)
 
-    def generate(self, batch: Batch) -> Computed:
-        """Compute a batch of generation."""
+    def call(self, call: ShardCall) -> Any:
+        """Let the extension to which this work belongs carry it out, and return its answer."""
         self._idle.wake()
         began = time.perf_counter()
+        (owner,) = (extension for extension in self._extensions if isinstance(call, extension.calls))
         with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
-            result: Computed = (self._drafting or self._generator).generate(batch)
-            tokens = sum(tokens for _, tokens in batch.pieces)
-            self._wait(tokens * schedule_of(self._spec.train).cost(JobKind.FORWARD), began)
-        return result
-
-    def keep_versions(self, versions: tuple[int, ...]) -> None:
-        """Copy and drop weights for answers."""
-        with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
-            self._generator.keep(versions)
-
-    def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> str:
-        """Read a checkpoint's weights for answers, and return why that has failed."""
-        with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
-            copy = self._generator.empty_copy(version)
-            return "" if copy is None else load_published(copy, self._spec, checkpoint, keys)
+            answer = owner.execute(call)
+            if tokens := call.tokens:
+                self._wait(tokens * schedule_of(self._spec.train).cost(JobKind.FORWARD), began)
+        return answer
 
     def listen(self) -> str:
         """Take the calls without a concurrency group over a socket from now on; see `direct_channel.listen`."""
-        return direct_channel.listen(self, overlaps=not self._spec.serve.only)
+        return direct_channel.listen(self, overlaps=self._spec.trains)
 
     def _times(self) -> ShardTimes:
         seconds = {str(activity): seconds for activity, seconds in self._stopwatch.seconds.items()}

@@ -6,13 +6,12 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, cast
 
 from actors.interface.counted_tokens import TRIMMING_LEVEL, StepSamples, trimmed
 from actors.interface.errors import innermost_cause, reason
-from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import SteerableOpener, TokenSource
 from actors.run_events.base import RunEvent
@@ -25,7 +24,8 @@ from actors.run_events.participant import (
     SlowerThanPlanned,
 )
 from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
-from actors.shards.group import BuiltStage, GeneratingGroup, ShardGroup, ShardLostError
+from actors.shards.extension import ShardCall
+from actors.shards.group import BuiltStage, ShardGroup, ShardLostError
 from actors.shards.operations import Operation, Outcome, SnapshotFailed
 from actors.shards.profiler import StepProfiler
 from actors.shards.stage_weights import Prepared, StageWeights
@@ -42,7 +42,6 @@ from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from sharding.codecs.formats import token_dtype
 from sharding.devices import Device, DeviceMemoryError, PassMemoryError, describe_devices, describe_ranks
-from sharding.generation.batch import Batch, Computed
 from sharding.plan.partition import StageSpec, trained_parameters
 
 log = logging.getLogger("tessera.shards")
@@ -57,8 +56,8 @@ fewer, one is skipped when the disk is slow for a moment."""
 MAX_ERROR_LENGTH = 1000
 """Characters of an error's message that the other participants get. The log has all of it."""
 GIVE_WAY_S = 2.0
-"""A batch of generation waits this long for shards that train, and then takes its turn. With more, answers stand still
-on a stage that is always busy; with less, they cost it more time."""
+"""Work of low priority waits this long for shards that train, and then takes its turn. With more, it stands still on a
+stage that is always busy; with less, it costs the training more time."""
 
 MakeShards = Callable[[ParticipantSpec, Callable[[str], None], int], ShardGroup]
 TOKENS_AGAIN_S = 2.0
@@ -144,7 +143,7 @@ class ShardSupervisor:
         self._idle = asyncio.Event()
         self._recomputes = False
         """A pass has run out of memory, so shards get activation checkpointing."""
-        self._may_keep_sums = spec.local.data_parallel > 1 and not spec.serve.only
+        self._may_keep_sums = spec.local.data_parallel > 1 and spec.trains
         """Whether data parallel ranks may use their spare memory. They may not once a shard has run out of it."""
 
     async def open(self) -> None:
@@ -153,7 +152,7 @@ class ShardSupervisor:
         Without the run's corpus, the participant serves its stage, but originates no microbatches.
         """
         is_lacking = not await self._open_tokens()
-        self._data_ok |= self._spec.serve.only  # it has all that this run needs
+        self._data_ok |= not self._spec.trains  # it has all that this run needs
         self._opened = True
         if self._spec.stage.assigned:
             self.start()
@@ -170,7 +169,7 @@ class ShardSupervisor:
     async def _open_tokens(self) -> bool:
         """Return False if this site has no corpus. One that cannot be used is reported."""
         try:
-            tokens = None if self._spec.serve.only else await asyncio.to_thread(self._spec.tokens)
+            tokens = await asyncio.to_thread(self._spec.tokens) if self._spec.trains else None
             self._source = tokens
             self._data_ok = tokens is not None and tokens.fingerprint == self._spec.fingerprint
             self._follow_steering()
@@ -263,7 +262,7 @@ class ShardSupervisor:
     def _describe(self, devices: tuple[Device, ...]) -> str:
         """Return the devices and their type. Several of them also say how they split the work."""
         text = describe_devices(devices)
-        if len(devices) > 1 and not self._spec.serve.only:
+        if len(devices) > 1 and self._spec.trains:
             return f"{text}, {describe_ranks(self._spec.local, devices[0].compute_type)}"
         return text
 
@@ -393,47 +392,38 @@ class ShardSupervisor:
         if not self._jobs:
             self._idle.set()
 
-    def generate(self, batch: Batch, done: Callable[[Computed], None]) -> None:
-        """Compute a batch of generation at the lowest priority; `done` gets its result, unless the shards are lost."""
+    def call(self, call: ShardCall, done: Callable[[list[Any]], None]) -> asyncio.Task[None] | None:
+        """Start an extension's work before any later operation. `done` gets the ranks' answers, unless they are lost.
+
+        Returns the task that ends in either case, or None if there are no shards.
+        """
+        group = self._ready_group
+        if group is None:
+            return None
+        return self._spawn(self._finish_call(group, call, group.call(call), done), self._number - 1)
+
+    def call_when_idle(self, call: ShardCall, done: Callable[[list[Any]], None]) -> None:
+        """Do the same at the lowest priority: the work gives way to the training's jobs for up to `GIVE_WAY_S`."""
         group = self._ready_group
 
         async def run() -> None:
             if self._jobs:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._idle.wait(), GIVE_WAY_S)
-            if group is None or group is not self._group:
-                return
-            result = await cast(GeneratingGroup, group).generate(batch)
-            if group is self._group:
-                if self._spec.serve.only and batch.pieces:  # as an update does in training
-                    self._attempts = self._errors = 0
-                done(result)
+            if group is not None and group is self._group:
+                await self._finish_call(group, call, group.call(call), done)
 
         self._spawn(run(), self._number - 1)
 
-    def keep_versions(self, versions: tuple[int, ...]) -> None:
-        """Let the shards keep these copies of their weights, before any later update."""
-        if self._ready_group is None:
+    async def _finish_call(
+        self, group: ShardGroup, call: ShardCall, running: Awaitable[list[Any]], done: Callable[[list[Any]], None]
+    ) -> None:
+        answers = await running
+        if group is not self._group:
             return
-        running = cast(GeneratingGroup, self._group).keep_versions(versions)
-
-        async def finish() -> None:
-            await running
-
-        self._spawn(finish(), self._number - 1)
-
-    async def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> str:
-        """Let the shards read a checkpoint's weights for answers. Return why that has failed, or an empty text."""
-        problem = "its shards have ended"
-        group = self._ready_group
-
-        async def load() -> None:
-            nonlocal problem
-            problem = await cast(GeneratingGroup, group).load_published(version, checkpoint, keys)
-
-        if group is not None:
-            await asyncio.wait([self._spawn(load(), self._number - 1)])
-        return problem
+        if call.tokens and not self._spec.trains:  # it shows that the shards work, as an update does in training
+            self._attempts = self._errors = 0
+        done(answers)
 
     def execute(self, operation: Operation) -> None:
         """Start an operation; an event answers it, see `effects`."""

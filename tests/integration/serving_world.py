@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+from actors.inference.generating_shard import GeneratingShard
 from actors.inference.serving.events import Requested
 from actors.inference.serving_setup import kept_channels
 from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
 from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.engine.engine import EngineSpec, StageEngine
-from sharding.generation.copies import CommitCopies
 from sharding.generation.engine import ServingEngine
 from sharding.local_config import LocalConfig
 from sharding.sections import Sections
 from tests.actors.inference.serving.world import Stream
 
 BATCH_S = 0.01
+LOCAL = LocalConfig(device="cpu", zero_stage=0)
 
 
 def engine_of(spec, seed):
-    settings = EngineSpec(**Sections.taken_from(spec, local=LocalConfig(device="cpu", zero_stage=0)), stage=spec.stage)
+    settings = EngineSpec(**Sections.taken_from(spec, local=LOCAL), stage=spec.stage)
     engine = ServingEngine(settings, kept_channels(spec)) if spec.serve.only else StageEngine(settings)
     engine.export_gradient = getattr(engine, "export_gradient", tuple)  # the simulated shards ask for its length
     return engine
@@ -28,13 +29,11 @@ class GeneratingShards(NumpyShardGroup):
 
     def __init__(self, spec, *arguments):
         super().__init__(spec, *arguments)
-        self.generator = self.engine if spec.serve.only else CommitCopies(self.engine, kept_channels(spec))
+        self.extension = GeneratingShard(spec, LOCAL)
+        self.extension.attach(self.engine)
 
-    def generate(self, batch):
-        return self._do(BATCH_S, lambda: self.generator.generate(batch))
-
-    def keep_versions(self, versions):
-        return self._do(BATCH_S, lambda: self.generator.keep(versions))
+    def call(self, call):
+        return self._do(BATCH_S, lambda: [self.extension.execute(call)])
 
 
 class ServingWorld(RuntimeWorld):

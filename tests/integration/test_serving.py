@@ -22,7 +22,7 @@ SERVING = replace(base_spec(3, 2), model=MODEL, serve=ServeConfig(only=True, max
 
 
 def caches(world):
-    return [len(home.shards.generator._decoder.sequences) for home in world.up()]
+    return [len(home.shards.extension._generator._decoder.sequences) for home in world.up()]
 
 
 def test_answers_equal_the_plain_models_among_others_and_when_a_replica_dies():

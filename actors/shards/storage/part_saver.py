@@ -21,8 +21,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from actors.interface.serve_config import PublishedCheckpoint
-from actors.interface.spec import ParticipantSpec
 from actors.limits.upload_meter import UploadMeter
 from actors.shards.storage.live_tensors import LiveTensors
 from actors.shards.storage.rank_exchange import open_exchange
@@ -322,21 +320,6 @@ def load_checkpoint(
         own.load(open_stage, open_exchange(own), moments=True)
     else:
         state.load_named_state(tensors() if reads else None)
-
-
-def load_published(copy: Any, spec: ParticipantSpec, checkpoint: PublishedCheckpoint, keys: Sequence[bytes]) -> str:
-    """Read a stage's parameters into a copy that answers requests. Return why that has failed, or an empty text.
-
-    The copy has `state_inventory` and `load_named_state`, as an engine does.
-    """
-    place = spec.checkpoint.resume, checkpoint.id.timeline, checkpoint.id.commit
-    try:
-        load_checkpoint(
-            copy, place, spec.stage.index, spec.layout.stages, reads=True, named=checkpoint.manifest, keys=keys
-        )
-    except CheckpointError as error:  # the training does not need this checkpoint, so its shards go on
-        return describe(error)
-    return ""
 
 
 @dataclass(frozen=True)

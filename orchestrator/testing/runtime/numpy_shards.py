@@ -9,17 +9,16 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
-import numpy as np
 import numpy.typing as npt
 
 from actors.interface.seal_terms import seal_terms
-from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
+from actors.shards.extension import ShardCall
 from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTimes
 from actors.shards.operations import WRITES, Answer, Operation
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
-from actors.shards.storage.part_saver import checkpoint_state, describe, encode, load_published, saved_inventory
+from actors.shards.storage.part_saver import checkpoint_state, describe, encode, saved_inventory
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
@@ -28,8 +27,6 @@ from checkpoint.format.slices import TensorSlice, part_of
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_in_steps
 from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.numpy_model import Values, forward
-from sharding.generation.batch import NO_TOKEN, Batch, BatchResult, Computed, common_prefix
 
 T = TypeVar("T")
 Array = npt.NDArray[Any]
@@ -91,9 +88,6 @@ class NumpyShardGroup:
             on_error(error)
             raise
         self._shard = Shard(spec, 0, self.engine)
-        self._versions: dict[int, Values] = {}
-        self._prompts: dict[int, int] = {}
-        """How many tokens of its prompt each sequence still lacks."""
 
     # --- time ------------------------------------------------------------------------------------------------------
 
@@ -226,47 +220,12 @@ class NumpyShardGroup:
             self._on_error(error)
             raise
 
-    def keep_versions(self, versions: tuple[int, ...]) -> Awaitable[None]:
-        """Keep these versions of the weights for generation. A new one is that of the last commit."""
+    def call(self, call: ShardCall) -> Awaitable[list[Any]]:
+        """Start an extension's work."""
+        return self._do(EXPORT_S, lambda: [self._answer(call)])
 
-        def keep() -> None:
-            self._versions = {one: self._versions.get(one) or self.engine.values() for one in versions}
-
-        return self._do(EXPORT_S, keep)
-
-    def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> Awaitable[str]:
-        """Read a checkpoint's weights for generation, through an engine that does nothing else."""
-
-        def load() -> str:
-            reader = NumpyEngine(self._spec, 0)
-            problem = load_published(reader, self._spec, checkpoint, keys)
-            self._versions[version] = reader.values()
-            return problem
-
-        return self._do(EXPORT_S, load)
-
-    def generate(self, batch: Batch) -> Awaitable[Computed]:
-        """Start a batch. The model has no attention, so it needs no cache, and it chooses the likeliest token."""
-        return self._do(EXPORT_S, lambda: self._generate(batch))
-
-    def _generate(self, batch: Batch) -> Computed:
-        self._prompts |= {one.slot: one.prompt_tokens for one in batch.opened}
-        stage = self._spec.stage
-        inputs = batch.ids if batch.inputs is None else batch.inputs
-        if inputs is None or batch.ids is None:
-            return np.empty(0, np.int32)
-        values = self.engine.values() if self._spec.serve.only else self._versions[batch.version]
-        x_RD = forward(values, stage, inputs).hidden[-1]
-        if not stage.head:
-            return x_RD
-        chosen = []
-        row = 0
-        for (slot, length), first in zip(batch.pieces, batch.starts, strict=True):
-            rows = slice(row + max(0, self._prompts[slot] - 1 - first), row + length)
-            row = row + length
-            tokens = np.argmax(x_RD[rows] @ values["head"], 1)
-            chosen.append(tokens[: common_prefix(tokens, batch.ids[rows][1:]) + 1].tolist() or [NO_TOKEN])
-        return BatchResult(np.array([one[-1] for one in chosen]), agreed=tuple(tuple(one[:-1]) for one in chosen))
+    def _answer(self, call: ShardCall) -> Any:
+        raise ValueError(f"Simulated shards only train, and cannot carry out {type(call).__name__}.")
 
     # --- parts of checkpoints: the product writes them in a thread, and a world has none -----------------------------
 

@@ -19,6 +19,7 @@ from actors.messaging.registry import build_registry
 from actors.run_events.base import RunEvent
 from actors.run_events.storage import SnapshotNotSaved
 from actors.shards import supervisor as supervisor_module
+from actors.shards.extension import ShardCall
 from actors.shards.group import BuiltStage, ShardGroup, ShardLostError
 from actors.shards.operations import Answer, Operation, SnapshotFailed
 from actors.shards.storage.state_saver import snapshot_folder
@@ -98,7 +99,7 @@ def test_shards_get_no_work_before_they_are_built(spec: ParticipantSpec) -> None
     class Starting(Group):
         async def build(self):
             supervisor.execute(effects.Steer(()))
-            supervisor.keep_versions((1,))
+            supervisor.call(ShardCall(), pytest.fail)
             await ready_tasks_have_run()
             calls.append("built")
             return await super().build()
@@ -106,7 +107,7 @@ def test_shards_get_no_work_before_they_are_built(spec: ParticipantSpec) -> None
         async def submit(self, operation):
             calls.append(operation)
 
-        keep_versions = submit
+        call = submit
 
     def tell(event):
         if isinstance(event, events.ShardsReady):

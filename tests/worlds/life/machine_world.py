@@ -35,6 +35,7 @@ from sharding.plan.steering import Change
 from tests.worlds.life.machine import Machine
 from tests.worlds.life.program import Program
 from tests.worlds.months.disks import caller
+from tests.worlds.runtime.generating_shards import GeneratingNumpyShards
 
 COMPUTE_S = 0.5
 
@@ -152,7 +153,7 @@ class MachineWorld(RuntimeWorld):
         def shards(own: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> NumpyShardGroup:
             rng = random.Random(self.kernel.rng.getrandbits(64))
             compute_s = self.compute_s / self.speeds.get(machine.name, 1.0)
-            home.shards = NumpyShardGroup(own, on_lost, rng, compute_s, partial(self._holds, home))
+            home.shards = GeneratingNumpyShards(own, on_lost, rng, compute_s, partial(self._holds, home))
             return home.shards
 
         crypto = cast(Any, RunCrypto(identity, spec.run_id))

@@ -37,6 +37,7 @@ from orchestrator.testing.runtime.numpy_model import base_spec
 from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.stub_crypto import StubCrypto
 from tests.worlds.runtime.founding import HOST_ADDRESS, config_of, found
+from tests.worlds.runtime.generating_shards import GeneratingNumpyShards
 
 ANSWER_S = 2.0
 """The time between two looks of a trustee while somebody loads a checkpoint."""
@@ -89,7 +90,7 @@ class ClubWorld(RuntimeWorld):
             # Keys and dates are part of the names of files, which decide from whom a file is fetched.
             stack.enter_context(patch("secrets.token_bytes", random.Random(f"keys {seed}").randbytes))
             stack.enter_context(patch("actors.participant.checkpoints.time", Mock(time=lambda: EPOCH + self.now)))
-            super().__init__(seed, layout, spec, **options)
+            super().__init__(seed, layout, spec, **{"shards": GeneratingNumpyShards, **options})
             self._seeded = stack.pop_all()
         self._answer()
 
