@@ -6,6 +6,11 @@ import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import TypeVar
+
+from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_exponential
+
+Answer = TypeVar("Answer")
 
 
 @dataclass(frozen=True)
@@ -29,13 +34,20 @@ class RetryPolicy:
         """Return the policy for an object store."""
         return replace(self, max_attempts=max(self.max_attempts, self.bucket_attempts))
 
-    def wait(self, failures: int) -> bool:
-        """Wait after the given number of failures; return False, without waiting, when there is no attempt left."""
-        if failures >= self.max_attempts:
-            return False
-        wait_s = min(self.max_wait_s, self.initial_wait_s * 2 ** min(failures - 1, 64))
-        self.sleep(wait_s * random.uniform(1 - self.jitter, 1 + self.jitter))
-        return True
+    def call(self, operation: Callable[[], Answer], is_passing: Callable[[BaseException], bool]) -> Answer:
+        """Return the result of an operation, which is repeated after each error for which `is_passing` holds.
+
+        Raises any other error at once, and a passing one after the last attempt.
+        """
+        backoff = wait_exponential(multiplier=self.initial_wait_s, max=self.max_wait_s)
+        retrying = Retrying(
+            sleep=self.sleep,
+            stop=stop_after_attempt(self.max_attempts),
+            wait=lambda state: backoff(state) * random.uniform(1 - self.jitter, 1 + self.jitter),
+            retry=retry_if_exception(is_passing),
+            reraise=True,
+        )
+        return retrying(operation)
 
 
 PATIENT = RetryPolicy(max_attempts=12, bucket_attempts=65)

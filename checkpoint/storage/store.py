@@ -304,24 +304,32 @@ class Store:
 
     def _repeat(self, doing: str, operation: Callable[[], Answer]) -> Answer:
         """Run an operation until it succeeds. Raises StoreError after the last attempt, for any error of fsspec."""
-        failures = 0
-        while True:
-            try:
-                if failures:
-                    self._fs.invalidate_cache()  # another writer may have replaced the file
-                if self._is_s3:
-                    renew_key(self._fs)
-                return operation()
-            except NOT_FOUND:
-                raise
-            except Exception as error:
-                failures += 1
-                permanent = isinstance(error, PERMANENT_ERRORS) or getattr(error, "errno", None) in DISK_FULL
-                if self._retry.bucket_attempts and is_refused_key(error):  # somebody may be replacing it
-                    permanent = False
-                if permanent or not self._retry.wait(failures):
-                    attempts = "" if permanent else f" after {failures} attempts"
-                    raise StoreError(f"{doing} failed{attempts}: {_first_line(error)}.") from error
+        attempts = 0
+
+        def attempt() -> Answer:
+            nonlocal attempts
+            attempts += 1
+            if attempts > 1:
+                self._fs.invalidate_cache()  # another writer may have replaced the file
+            if self._is_s3:
+                renew_key(self._fs)
+            return operation()
+
+        try:
+            return self._retry.call(attempt, self._is_passing)
+        except NOT_FOUND:
+            raise
+        except Exception as error:
+            after = f" after {attempts} attempts" if self._is_passing(error) else ""
+            raise StoreError(f"{doing} failed{after}: {_first_line(error)}.") from error
+
+    def _is_passing(self, error: BaseException) -> bool:
+        """Whether another attempt may succeed."""
+        if not isinstance(error, Exception) or isinstance(error, NOT_FOUND):
+            return False
+        if self._retry.bucket_attempts and is_refused_key(error):  # somebody may be replacing it
+            return True
+        return not isinstance(error, PERMANENT_ERRORS) and getattr(error, "errno", None) not in DISK_FULL
 
 
 def _sync_folder(folder: str) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable
-from time import monotonic, sleep
+from time import sleep
 from typing import Any, TypeVar
+
+from tenacity import RetryCallState, Retrying, wait_exponential
 
 Result = TypeVar("Result")
 RATE_LIMITED = 429
@@ -15,8 +16,7 @@ PATIENCE_S = {RATE_LIMITED: 330.0} | dict.fromkeys((408, 500, 502, 503, 504), 30
 BROKEN_PATIENCE_S = 30.0
 REFUSED_PATIENCE_S = 60.0
 """The Hub's download servers sometimes answer a valid request with the status 403."""
-FIRST_DELAY_S = 0.5
-MAX_DELAY_S = 30.0
+_BACKOFF = wait_exponential(multiplier=0.5, max=30.0)
 log = logging.getLogger(__name__)
 
 
@@ -35,37 +35,51 @@ def refusing_server(response: Any) -> str:
 
 def retried(request: Callable[[], Result], *, reconnects: bool = False) -> Result:
     """Return the result of a request, or raise its last error. With `reconnects`, also retry connection errors."""
-    failed_at = None
-    delay = FIRST_DELAY_S
-    while True:
-        try:
-            return request()
-        except Exception as error:  # the client passes on the errors of several libraries, without a common one
-            response = response_of(error)
-            failed_at = monotonic() if failed_at is None else failed_at
-            if response is None:
-                patience = BROKEN_PATIENCE_S * (reconnects and is_broken_connection(error))
-                wait = delay
-            else:
-                patience = PATIENCE_S.get(response.status_code, 0.0)
-                wait = max(delay, _asked_wait(response))
-            if refusing_server(response):
-                patience = REFUSED_PATIENCE_S
-            if monotonic() + wait > failed_at + patience:
-                raise
-            reason = type(error).__name__ if response is None else f"status {response.status_code}"
-            log.warning("The Hub has not given a file (%s). It is asked again in %g s.", reason, wait)
-        sleep(wait)
-        delay = min(2 * delay, MAX_DELAY_S)
+
+    def gives_up(state: RetryCallState) -> bool:
+        return state.idle_for + state.upcoming_sleep > _patience_s(_error_of(state), reconnects=reconnects)
+
+    return Retrying(sleep=sleep, stop=gives_up, wait=_wait_s, before_sleep=_warn, reraise=True)(request)
 
 
-def is_broken_connection(error: Exception) -> bool:
+def is_broken_connection(error: BaseException) -> bool:
     """Whether a connection has failed or ended early. The class comes from the HTTP library of the Hub's client."""
     return isinstance(error, EOFError) or any(one.__name__ == "TransportError" for one in type(error).__mro__)
 
 
-def _asked_wait(response: Any) -> float:
-    asked = re.fullmatch(r"(\d{1,9})", response.headers.get("Retry-After", ""))
-    if asked is None and response.status_code == RATE_LIMITED:
-        asked = re.search(r"\bt=(\d{1,9})", response.headers.get("RateLimit", ""))
-    return float(asked[1]) if asked else 0.0
+def _error_of(state: RetryCallState) -> BaseException:
+    error = state.outcome and state.outcome.exception()
+    assert error is not None
+    return error
+
+
+def _patience_s(error: BaseException, *, reconnects: bool) -> float:
+    """Return how long to wait in all after this error; 0 if repeating the request will not help."""
+    response = response_of(error)
+    if response is None:
+        return BROKEN_PATIENCE_S if reconnects and is_broken_connection(error) else 0.0
+    if refusing_server(response):
+        return REFUSED_PATIENCE_S
+    return PATIENCE_S.get(response.status_code, 0.0)
+
+
+def _wait_s(state: RetryCallState) -> float:
+    response = response_of(_error_of(state))
+    return max(_BACKOFF(state), 0.0 if response is None else _asked_wait_s(response))
+
+
+def _asked_wait_s(response: Any) -> float:
+    """Return how long an answer asks to wait; 0 if it does not say."""
+    from huggingface_hub.utils import parse_ratelimit_headers
+
+    if (seconds := response.headers.get("Retry-After", "")).isdecimal():
+        return float(seconds)
+    limit = parse_ratelimit_headers(response.headers)
+    return limit.reset_in_seconds if limit and response.status_code == RATE_LIMITED else 0.0
+
+
+def _warn(state: RetryCallState) -> None:
+    error = _error_of(state)
+    response = response_of(error)
+    reason = type(error).__name__ if response is None else f"status {response.status_code}"
+    log.warning("The Hub has not given a file (%s). It is asked again in %g s.", reason, state.upcoming_sleep)

@@ -17,10 +17,11 @@ from typing import Any, BinaryIO, cast
 from urllib.parse import quote
 
 from checkpoint.storage.urls import local_path, open_place
-from orchestrator.data.corpus.hub_requests import fetch_range, with_retries
+from orchestrator.data.corpus.hub_requests import fetch_range
 from orchestrator.data.corpus.ranged_file import RangedFile
 from orchestrator.data.corpus.selection import Selection
 from orchestrator.data.errors import DataError
+from sharding.pretrained.retries import retried
 
 _CONTENT_MARKS = ("ETag", "etag", "md5Hash", "content_md5", "blob_id", "xet_hash")
 _EVERYTHING = ["**", "*"]
@@ -126,7 +127,7 @@ def list_files(source: str, selection: Selection | None = None) -> Listing:
     files, path = open_place(source)
     if (local := local_path(source)) is None:
         if _is_hub(files):
-            return with_retries(partial(_list_hub, files, path, selection))
+            return retried(partial(_list_hub, files, path, selection))
         return _list_remote(files, path, selection)
     folder, parts = _literal_beginning(str(Path(local).absolute()))
     if not parts and not os.path.isdir(folder):

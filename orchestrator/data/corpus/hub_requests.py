@@ -6,18 +6,10 @@ new process opens. So only the listing uses that file system, and workers downlo
 
 from __future__ import annotations
 
-import logging
-import re
-import time
-from collections.abc import Callable, Mapping
-from typing import TypeVar
-
 PASSING_STATUSES = (408, 429, 500, 502, 503, 504)
 RETRIES = 8
 LONGEST_WAIT_S = 310.0
 """The Hub counts requests in windows of five minutes."""
-Result = TypeVar("Result")
-log = logging.getLogger("tessera.data")
 
 
 def fetch_range(url: str, token: str | bool | None, start: int, end: int) -> bytes:
@@ -41,26 +33,3 @@ def fetch_range(url: str, token: str | bool | None, start: int, end: int) -> byt
     if len(content) != end - start:
         raise OSError(f"the Hub has sent {len(content):,} bytes for a range of {end - start:,}")
     return content
-
-
-def with_retries(call: Callable[[], Result]) -> Result:
-    """Repeat calls of the API while the Hub is busy or limits them. Its library gives up at the first such answer."""
-    from huggingface_hub.errors import HfHubHTTPError
-
-    for attempt in range(RETRIES):
-        try:
-            return call()
-        except HfHubHTTPError as error:
-            if error.response.status_code not in PASSING_STATUSES:
-                raise
-            wait_s = min(LONGEST_WAIT_S, _asked_wait_s(error.response.headers) or 2.0**attempt)
-            log.warning("The Hub has answered %d. Asking again in %.0f s.", error.response.status_code, wait_s)
-            time.sleep(wait_s)
-    return call()
-
-
-def _asked_wait_s(headers: Mapping[str, str]) -> float:
-    """Return how long an answer asks to wait; 0 if it does not say."""
-    found = re.search(r"\br=0;\s*t=(\d+)", headers.get("ratelimit", ""))
-    found = found or re.fullmatch(r"(\d+)", headers.get("retry-after", ""))
-    return float(found[1]) + 1 if found else 0.0

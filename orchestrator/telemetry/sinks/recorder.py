@@ -276,16 +276,8 @@ class Recorder:
         if self._closed:  # `Telemetry` closes an output that raises once more
             return
         self._closed = True
-        failures = 0
         try:
-            while True:
-                try:
-                    self._write_all()
-                    return
-                except OSError:
-                    failures += 1
-                    if not self._retry.wait(failures):
-                        raise
+            self._retry.call(self._write_all, lambda error: isinstance(error, OSError))
         finally:
             self._close_files()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from fsspec.implementations.local import LocalFileSystem
@@ -112,7 +113,10 @@ def test_permanent_errors_are_reported_without_retries(error: Exception) -> None
 def test_no_wait_exceeds_the_maximum() -> None:
     waits: list[float] = []
     retry = RetryPolicy(max_attempts=9, jitter=0.0, sleep=waits.append)
-    assert [retry.wait(failures) for failures in range(1, 10)] == [True] * 8 + [False]
+    failing = Mock(side_effect=OSError)
+    with pytest.raises(OSError):
+        retry.call(failing, lambda error: True)
+    assert failing.call_count == retry.max_attempts
     assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0, 5.0]
     assert (RetryPolicy().max_attempts, RetryPolicy().initial_wait_s, RetryPolicy().max_wait_s) == (5, 0.2, 5.0)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from fsspec.implementations.local import LocalFileSystem
@@ -67,7 +68,10 @@ def test_an_unreachable_store_is_reported(tmp_path: Path) -> None:
 def test_waits_double_up_to_the_last_attempt() -> None:
     waits: list[float] = []
     retry = RetryPolicy(max_attempts=6, initial_wait_s=1.0, max_wait_s=5.0, sleep=waits.append)
-    assert [retry.wait(failures) for failures in range(1, 7)] == [True] * 5 + [False]
+    failing = Mock(side_effect=OSError)
+    with pytest.raises(OSError):
+        retry.call(failing, lambda error: True)
+    assert failing.call_count == retry.max_attempts
     assert waits == pytest.approx([1.0, 2.0, 4.0, 5.0, 5.0], rel=retry.jitter)
     assert waits[-1] != waits[-2], "participants that fail together do not retry together"
 

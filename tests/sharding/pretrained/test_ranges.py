@@ -47,7 +47,6 @@ def model(saved, server):
 def waits(monkeypatch):
     waited = []
     monkeypatch.setattr(retries, "sleep", waited.append)
-    monkeypatch.setattr(retries, "monotonic", lambda: sum(waited))
     monkeypatch.setattr("huggingface_hub.utils._http.time", SimpleNamespace(sleep=waited.append))
     return waited
 

@@ -4,6 +4,8 @@ import io
 import pickle
 import random
 from collections import Counter
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pyarrow
 import pyarrow.parquet
@@ -11,17 +13,26 @@ import pytest
 from huggingface_hub import HfFileSystem
 
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus import file_search, hub_requests
+from orchestrator.data.corpus import file_search
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.corpus.parts import divide
 from orchestrator.data.corpus.ranged_file import RangedFile
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
+from sharding.pretrained import retries
 from tests.orchestrator.data.corpus.published import lines
 from tests.orchestrator.data.corpus.test_published import on_the_hub
 
 MIB = 2**20
 CONFIG = DataConfig("hf://datasets/lab/web")
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    waited = []
+    monkeypatch.setattr(retries, "sleep", waited.append)
+    monkeypatch.setattr("huggingface_hub.utils._http.time", SimpleNamespace(sleep=waited.append))
+    return waited
 
 
 def corpus(name, mib):
@@ -60,8 +71,7 @@ def test_workers_call_no_api_and_fetch_little_more_than_the_file(name, parts, mo
 
 
 @pytest.mark.connected
-def test_every_kind_of_request_is_repeated_after_a_429(monkeypatch):
-    monkeypatch.setattr(hub_requests.time, "sleep", lambda seconds: None)
+def test_every_kind_of_request_is_repeated_after_a_429(monkeypatch, waits):
     asked = Counter()
 
     def refuse_at_first(path, size):
@@ -73,15 +83,17 @@ def test_every_kind_of_request_is_repeated_after_a_429(monkeypatch):
 
 
 @pytest.mark.connected
-def test_a_limit_that_never_ends_is_an_error(monkeypatch):
-    monkeypatch.setattr(hub_requests.time, "sleep", lambda seconds: None)
+def test_a_limit_that_never_ends_is_an_error(monkeypatch, waits):
     with on_the_hub({}, monkeypatch, watch=lambda path, size: 429), pytest.raises(DataError, match="429"):
         open_corpus(CONFIG)
 
 
-@pytest.mark.parametrize(("headers", "seconds"), [({"ratelimit": '"api";r=0;t=55'}, 56), ({"retry-after": "3"}, 4)])
-def test_the_wait_is_that_which_the_hub_asks_for(headers, seconds):
-    assert hub_requests._asked_wait_s(headers) == seconds
+@pytest.mark.parametrize(("headers", "seconds"), [({"RateLimit": '"api";r=0;t=55'}, 55), ({"Retry-After": "3"}, 3)])
+def test_the_wait_is_that_which_the_hub_asks_for(headers, seconds, waits):
+    limited = OSError()
+    limited.response = SimpleNamespace(status_code=429, headers=headers)
+    assert retries.retried(Mock(side_effect=[limited, "listed"])) == "listed"
+    assert waits == [seconds]
 
 
 @pytest.mark.parametrize("size", [0, 1, 300_000])
