@@ -1,4 +1,8 @@
-"""A lock on a file, held by one process of a machine at a time."""
+"""A lock on a file, held by one process of a machine at a time.
+
+The package `filelock` does not fit here. Where a file system has no locks, as on many clusters, it falls back to a
+marker file, or raises. It also cannot delete a lock's file, and looking at a lock creates a deleted folder again.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,11 @@ import fcntl
 import os
 from pathlib import Path
 
+from tenacity import Retrying, retry_if_result, stop_after_delay, wait_fixed
+
 from checkpoint.storage.file_system import is_unsupported, warn_unsupported
+
+_POLL_S = 0.02
 
 
 class FileLock:
@@ -45,6 +53,16 @@ class FileLock:
             return self.acquire()
         self._handle = handle
         return True
+
+    def wait(self, timeout_s: float) -> bool:
+        """Like `acquire`, but wait up to this long for the holder."""
+        retrying = Retrying(
+            stop=stop_after_delay(timeout_s),
+            wait=wait_fixed(_POLL_S),
+            retry=retry_if_result(lambda is_held: not is_held),
+            retry_error_callback=lambda state: False,
+        )
+        return retrying(self.acquire)
 
     def _is_current(self, handle: int) -> bool:
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -142,11 +141,8 @@ def played_keys() -> list[KeyFolder]:
 @contextlib.contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     lock = FileLock(folder / "lock")
-    deadline = time.monotonic() + LOCK_S
-    while not lock.acquire():
-        if time.monotonic() > deadline:
-            raise TrusteeError(f"Another process has locked {folder} for more than {LOCK_S:.0f} s.")
-        time.sleep(0.02)
+    if not lock.wait(LOCK_S):
+        raise TrusteeError(f"Another process has locked {folder} for more than {LOCK_S:.0f} s.")
     try:
         yield
     finally:

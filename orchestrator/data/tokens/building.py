@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,7 +13,6 @@ log = logging.getLogger(__name__)
 
 BUILD_TIMEOUT_S = 1800.0
 """Maximum wait for another process's build. Longer: a hung process blocks the others. Shorter: work is done twice."""
-_POLL_S = 0.05
 
 
 @contextmanager
@@ -25,20 +23,11 @@ def one_builder(path: Path, timeout_s: float = BUILD_TIMEOUT_S) -> Iterator[None
     file systems without locks. Raises OSError when the lock file cannot be created.
     """
     lock = FileLock(path)
-    _wait(lock, path, time.monotonic() + timeout_s)
+    if not lock.acquire():
+        log.info("another process is tokenising the corpus; waiting for %s", path)
+        if not lock.wait(timeout_s):
+            log.warning("another process has held %s until the deadline; building without it", path)
     try:
         yield
     finally:
         lock.release(delete=True)
-
-
-def _wait(lock: FileLock, path: Path, deadline: float) -> None:
-    logged = False
-    while not lock.acquire():
-        if time.monotonic() >= deadline:
-            log.warning("another process has held %s until the deadline; building without it", path)
-            return
-        if not logged:
-            log.info("another process is tokenising the corpus; waiting for %s", path)
-        logged = True
-        time.sleep(_POLL_S)

@@ -8,7 +8,6 @@ import json
 import logging
 import os
 import secrets
-import time
 import unicodedata
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
@@ -160,13 +159,10 @@ class KeyFile:
     def _changing(self) -> Iterator[list[ApiKey]]:
         """Yield the keys, and write them afterwards. Without the lock, a new key could undo a revocation."""
         lock = FileLock(self.path.with_name(f"{self.path.name}.lock"))
-        deadline = time.monotonic() + LOCK_S
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            while not lock.acquire():
-                if time.monotonic() > deadline:
-                    raise KeyFileError(f"Another command has been changing {self.path} for {LOCK_S:g} s.")
-                time.sleep(0.02)
+            if not lock.wait(LOCK_S):
+                raise KeyFileError(f"Another command has been changing {self.path} for {LOCK_S:g} s.")
             try:
                 keys = self.read()
                 yield keys

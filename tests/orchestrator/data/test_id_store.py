@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from orchestrator.data.tokens import building, id_store
+from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.building import one_builder
 from orchestrator.data.tokens.id_store import (
     CacheMissError,
@@ -153,10 +153,11 @@ def test_a_wait_for_another_builder_is_logged_once_and_times_out(
 ) -> None:
     clock = [100.0]
     times = SimpleNamespace(monotonic=lambda: clock[0], sleep=lambda seconds: clock.append(clock.pop() + seconds))
-    monkeypatch.setattr(building, "time", times)
+    monkeypatch.setattr("tenacity.time", times)
+    monkeypatch.setattr("tenacity.nap.time", times)
     lock = tmp_path / "lock"
     with caplog.at_level(logging.INFO), one_builder(lock), one_builder(lock, timeout_s=2.0):
-        assert 102.0 <= clock[0] < 102.1  # polled every twentieth of a second
+        assert 102.0 <= clock[0] < 102.1
     first, last = caplog.messages
     assert first == f"another process is tokenising the corpus; waiting for {lock}"
     assert last == f"another process has held {lock} until the deadline; building without it"
