@@ -8,6 +8,7 @@ import sys
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from rich import filesize
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -121,15 +122,7 @@ def _columns(one: CatalogEntry) -> tuple[str, ...]:
     span = str(parts[0]) if len(parts) == 1 else f"{parts[0]}-{parts[-1]}"
     stages = f"{len(one.manifest.stages)} x {span}"
     loss = "" if one.manifest.loss is None else f"{one.manifest.loss:.4f}"
-    return loss, when, stages, _size(one.manifest.tensor_bytes), one.id.folder, one.manifest.run
-
-
-def _size(count: float) -> str:
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 1000:
-            return f"{count:.3g} {unit}"
-        count /= 1000
-    return f"{count:.3g} TB"
+    return loss, when, stages, filesize.decimal(one.manifest.tensor_bytes), one.id.folder, one.manifest.run
 
 
 def _as_json(one: CatalogEntry) -> dict[str, object]:

@@ -24,6 +24,7 @@ from typing import Any, BinaryIO
 
 import psutil
 import yaml
+from rich import filesize
 
 from actors.club.courier import INCOMING
 from actors.club.decision_archive import PENDING, RECORDS
@@ -230,8 +231,8 @@ def _check_room(path: Path, needed: int) -> None:
     if needed > (free := free_bytes(path.parent)):
         beside = " beside the earlier one, which stays until the new one is whole" if path.exists() else ""
         raise ConfigError(
-            f"The backup needs {needed / 1e6:,.0f} MB{beside}, but {path.parent} has {free / 1e6:,.0f} MB free. "
-            "Make room there, or name a file on a larger disk."
+            f"The backup needs {filesize.decimal(needed)}{beside}, but {path.parent} has "
+            f"{filesize.decimal(free)} free. Make room there, or name a file on a larger disk."
         )
 
 
@@ -243,7 +244,7 @@ def _file_system(folder: Path) -> str:
 
 def _too_large(path: Path, needed: int) -> ConfigError:
     return ConfigError(
-        f"{path.parent} takes no file of {needed / 1e6:,.0f} MB. FAT32, which many USB sticks have, ends at 4 GiB: "
+        f"{path.parent} takes no file of {filesize.decimal(needed)}. FAT32, which many USB sticks have, ends at 4 GiB: "
         "format the stick as exFAT, or name a file on another disk."
     )
 
@@ -389,7 +390,9 @@ def _unpack(path: Path, folder: Path, progress: Progress) -> tuple[list[str], bo
         found = _listing(archive, path)
         total = sum(one.size for one in found.entries)
         if total > (free := free_bytes(folder)):
-            raise ConfigError(f"{path} needs {total / 1e9:.1f} GB in {folder.parent}, which has {free / 1e9:.1f} GB.")
+            raise ConfigError(
+                f"{path} needs {filesize.decimal(total)} in {folder.parent}, which has {filesize.decimal(free)}."
+            )
         missing = list(found.lost)
         done = 0
         for entry in sorted(found.entries, key=_is_key, reverse=True):

@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
 
+from rich import filesize
+
 from actors.club.agreed_file import note_requested
 from actors.limits.config import LimitsConfig
 from actors.participant.storage.state_dir import NOTICE, mail_folder
@@ -292,7 +294,7 @@ class Duties:
         if tokens is not None and not has_room(tokens, store, self._quota_gb):
             if not self._lacks_room:
                 self._say(
-                    f"This machine has no room for the training's tokens, which take {tokens.size / 1e6:,.0f} MB."
+                    f"This machine has no room for the training's tokens, which take {filesize.decimal(tokens.size)}."
                 )
             self._lacks_room = True
             tokens = None

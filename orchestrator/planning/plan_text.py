@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from rich import filesize
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
@@ -309,7 +310,7 @@ def _drafts_sentence(drafts: Drafts) -> str:
         return f"That is without drafts: those of {name} would hardly pay here. serve.draft_model= saves its download."
     return (
         f"That counts drafts of {name}, which make it {drafts.gain:.1f} times as fast if {MODEL_ACCEPTANCE:.0%} "
-        f"are right. Stage 0 downloads its {drafts.model.download_bytes / 1e9:.1f} GB when it serves."
+        f"are right. Stage 0 downloads its {filesize.decimal(drafts.model.download_bytes)} when it serves."
     )
 
 

@@ -9,6 +9,8 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from rich import filesize
+
 from actors.transport.connections.acceptor import (
     FIRST_BYTES,
     HANDSHAKES_PER_S,
@@ -149,7 +151,7 @@ class TunnelServer:
             writer.transport.abort()
             if self._attached.get(peer_id) is own:
                 del self._attached[peer_id]
-                self._say(f"{who} is away. {self._budget.relayed_bytes / 1e6:,.1f} MB were relayed so far.")
+                self._say(f"{who} is away. {filesize.decimal(self._budget.relayed_bytes)} were relayed so far.")
 
     async def _measure(self, sock: socket.socket, source: str) -> None:
         """Its bytes are relayed like all others, to an end in this process. So a member sees what a link would get."""

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 
+from rich import filesize
+
 from actors.participant.storage.participant_folder import LOCK
 from actors.participant.storage.state_dir import KEPT, kept_stores
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
@@ -172,7 +174,9 @@ class Consent:
             if missing != before and (not before or time.monotonic() - since > PROGRESS_S):
                 before = missing
                 since = time.monotonic()
-                self.say(f"{sum(missing.values()) / 1e6:,.1f} MB of the checkpoint have yet to come from its keepers.")
+                self.say(
+                    f"{filesize.decimal(sum(missing.values()))} of the checkpoint have yet to come from its keepers."
+                )
             if not self._is_connected or (missing == before and time.monotonic() - since > self.wait_s):
                 raise TrusteeError(
                     f"{self._lacking(manifest, missing)}, and repeat this command. While you and they take part in "
