@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -129,10 +130,8 @@ def _lines(path: Path) -> list[str]:
 def _checked_lines(path: Path) -> list[str]:
     """Return the lines of a file that gets further ones. With two encodings in it, no editor could fix it."""
     lines = _lines(path)
-    try:
-        "".join(lines).encode()
-    except UnicodeEncodeError:
-        raise ValueError(f"{path} is not in UTF-8 any more. Open it in your editor, and save it as UTF-8.") from None
+    if re.search("[\0\udc80-\udcff]", "".join(lines)):  # UTF-16 without a byte order mark, or invalid bytes
+        raise ValueError(f"{path} is not in UTF-8 any more. Open it in your editor, and save it as UTF-8.")
     return lines
 
 

@@ -1,12 +1,15 @@
-"""Turns text of any encoding into UTF-8. An encoding is used only if it is certain or named, and never the locale's."""
+"""Turns text into UTF-8, by its byte order mark or by `data.encoding`.
+
+An encoding is never guessed, nor taken from the locale: bytes do not prove theirs, and a wrong one garbles the text
+without an error.
+"""
 
 from __future__ import annotations
 
 import codecs
+import io
 import re
-from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import BinaryIO
 
 from orchestrator.data.corpus.streams import blocks_of, split_beginning, stream_of
@@ -21,21 +24,10 @@ _BYTE_ORDER_MARKS = {  # UTF-32 before UTF-16, whose mark is the beginning of th
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_MARKS = tuple(_BYTE_ORDER_MARKS)
-_WIDE = {"utf-32-le": (4, 1), "utf-32-be": (4, 2), "utf-16-le": (2, 1), "utf-16-be": (2, 0)}
-"""Encoding -> bytes of a unit, and the place in it of the byte that names the script."""
 _CONTROLS = bytes(set(range(32)) - set(b"\t\n\v\f\r\b\x1b"))
 """Control characters that text does not have. Terminal colours (ESC) and manual pages (backspace) are text."""
 _MAX_CONTROLS = 0.01
 """Share of control characters above which a file is binary. A lower one refuses text with a few stray bytes."""
-_USUAL = (
-    *("cp1252", "cp1251", "gb18030", "cp932", "cp949", "big5", "euc_jp", "cp1250", "koi8_r", "cp1253", "cp1254"),
-    *("cp1255", "cp1256", "cp874", "mac_roman", "utf_16_le", "utf_16_be"),
-)
-"""What Windows, Excel and older systems write, the most frequent first."""
-_LATIN = ("cp1252", "cp1250", "cp1254", "mac_roman")
-_NOT_LATIN = re.compile(rb"[\x80-\xff]{4}|\0|[\x80-\xff].[\x80-\xff].[\x80-\xff].[\x80-\xff]")
-_SHOWN_ENCODINGS = 3
 _NOT_PLAIN = re.compile(rb"[\x80-\xff\0\x1b]")
 
 
@@ -63,40 +55,31 @@ def is_binary(sample: bytes) -> bool:
 def as_utf8(stream: BinaryIO, path: str = "the file", encoding: str = "") -> BinaryIO:
     """Return the text of a stream as UTF-8 without a byte order mark. Invalid UTF-8 stays as it is.
 
-    A mark goes before `encoding`, and so does text that is evidently UTF-8, because folders mix files of several
-    origins. Reading raises DataError where the text is not in `encoding`.
+    A mark goes before `encoding`. Reading raises DataError where the text is not in `encoding`.
     """
-    beginning, stream = split_beginning(stream, SAMPLE_BYTES)
-    if beginning.startswith(_MARKS):
-        mark, known = next(pair for pair in _BYTE_ORDER_MARKS.items() if beginning.startswith(pair[0]))
-        if known == "utf-8":
-            stream.read(len(mark))
-            return stream
-    else:
-        known = _wide_encoding(beginning) if b"\0" in beginning else ""
-    if known:
-        return stream_of(text.encode() for text in codecs.iterdecode(blocks_of(stream), known, "replace"))
-    return stream_of(_converted(blocks_of(stream), path, encoding)) if encoding and not is_utf8(encoding) else stream
+    beginning, stream = split_beginning(stream, len(codecs.BOM_UTF32))
+    marked = next((name for mark, name in _BYTE_ORDER_MARKS.items() if beginning.startswith(mark)), "")
+    if marked == "utf-8":
+        stream.read(len(codecs.BOM_UTF8))
+        return stream
+    if marked:
+        return stream_of(text.encode() for text in codecs.iterdecode(blocks_of(stream), marked, "replace"))
+    if not encoding or is_utf8(encoding):
+        return stream
+    return stream_of(_converted(blocks_of(stream), path, encoding))
 
 
-def _wide_encoding(sample: bytes) -> str:
-    """Return the variant of UTF-16 or UTF-32 in which a sample is text, mostly ASCII or of one alphabet; or nothing."""
-    for encoding, (width, script) in _WIDE.items():
-        scripts = sample[script::width]
-        if not scripts or len(sample) % width:
-            continue
-        (_, most), *second = Counter(scripts).most_common(2)
-        is_ascii = scripts.count(0) > len(scripts) / 2
-        with suppress(UnicodeDecodeError):
-            text = codecs.getincrementaldecoder(encoding)().decode(sample)
-            is_alphabet = most + sum(number for _, number in second) > 0.9 * len(scripts) and " " in text
-            if (is_ascii or is_alphabet) and not is_binary(text.encode()):
-                return encoding
-    return ""
+def decoded(content: bytes) -> str:
+    """Return the text of a small file that any editor has saved. Invalid bytes become replacement characters."""
+    return as_utf8(io.BytesIO(content)).read().decode("utf-8", "replace")
 
 
 def _converted(blocks: Iterable[bytes], path: str, encoding: str) -> Iterator[bytes]:
-    """Yield the blocks as UTF-8. The first one that is not plain ASCII shows whether they are UTF-8 already."""
+    """Yield the blocks as UTF-8.
+
+    One `data.encoding` holds for a whole folder, whose other files are mostly UTF-8. Decoding those would turn `ü` into
+    `Ã¼` without an error. So a file stays as it is if, in its first block beyond ASCII, hardly a character is invalid.
+    """
     decoder = codecs.getincrementaldecoder(encoding)()
     line = 1
     converts: bool | None = None
@@ -120,41 +103,23 @@ def _converted(blocks: Iterable[bytes], path: str, encoding: str) -> Iterator[by
 
 
 def not_utf8(path: str, content: bytes, first_line: int = 1) -> DataError:
-    """Return the error for content that is invalid UTF-8.
-
-    Bytes do not prove their encoding, and a wrong one garbles without an error. So the user, who knows the language,
-    is shown what the likely ones make of the text.
-    """
-    start = 0
+    """Return the error for content that is invalid UTF-8, and begins in this line of its file."""
+    line = first_line
     try:
         content.decode()
     except UnicodeDecodeError as error:
-        start = error.start
-    line = first_line + content.count(b"\n", 0, start)
-    readings = ", ".join(f"{name} reads {text!r}" for name, text in _readings(content, start))
+        line += content.count(b"\n", 0, error.start)
     return DataError(
-        f"{path}, line {line} is not UTF-8; save the file as UTF-8, or set data.encoding to the encoding that it has"
-        + (f" (only you can tell: {readings})." if readings else ".")
+        f"{path}, line {line} is not UTF-8; save the file as UTF-8, or set data.encoding to the encoding that it has. "
+        "Windows and Excel write cp1252 in Western European languages, cp1250 in Central European ones, cp1251 in "
+        "Cyrillic, gbk in Chinese, cp932 in Japanese and cp949 in Korean."
     )
 
 
-def _readings(content: bytes, invalid: int) -> list[tuple[str, str]]:
-    """Return the likeliest encodings, each with its text around the first invalid byte."""
-    from charset_normalizer import from_bytes
-
-    if b"\0" in content[:SAMPLE_BYTES]:
-        sample = content[:4096]
-    else:  # whole lines, so that no character is cut
-        start = max(content.rfind(b"\n", 0, invalid) + 1, invalid - 200)
-        sample = content[start : start + 4096]
-        sample = sample[: sample.rfind(b"\n") + 1] or sample
-    matches = from_bytes(sample, cp_isolation=list(_USUAL), threshold=0.5, enable_fallback=False)
-    ranked = [name for match in matches for name in _USUAL if name in match.could_be_from_charset]
-    if not _NOT_LATIN.search(sample):  # single letters in words of ASCII, where the library's order is poor
-        ranked = [name for name in _LATIN if name in ranked] or ranked
-    shown: dict[str, list[str]] = {}
-    for name in ranked:
-        words = (word for word in sample.decode(name, "replace").split() if not word.isascii())
-        shown.setdefault(" ".join(dict.fromkeys(words))[:24], []).append(name)
-    readings = [(min(names, key=_USUAL.index).replace("_", "-"), text) for text, names in shown.items() if text]
-    return readings[:_SHOWN_ENCODINGS]
+def not_text(path: str) -> DataError:
+    """Return the error for a file that `is_binary`."""
+    return DataError(
+        f"{path} is not text, nor a known format; leave it out of data.source, for example with a pattern such as "
+        "DIR/*.txt. If it is UTF-16 without a byte order mark, set data.encoding=utf-16-le or utf-16-be. If it has "
+        "token ids, decompress it and set data.id_type."
+    )

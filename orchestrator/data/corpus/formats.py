@@ -19,7 +19,7 @@ from orchestrator.data.corpus import records, warc
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.document_files import read_document
 from orchestrator.data.corpus.embedded_pictures import may_have_pictures
-from orchestrator.data.corpus.encodings import SAMPLE_BYTES, as_utf8, is_binary
+from orchestrator.data.corpus.encodings import SAMPLE_BYTES, as_utf8, is_binary, not_text
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, chats_in, ratings_path, read_ratings
 from orchestrator.data.corpus.json_rows import begins_like_json, begins_with_row, has_rows_in_sequence, json_documents
 from orchestrator.data.corpus.messenger_files import (
@@ -231,6 +231,8 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
     try:
         yield from found.read(stream, field, path, reading)
     except DataError as error:
+        if found in (JSON, TABLE) and is_binary(beginning):  # the parser only names a symptom
+            raise not_text(path) from None
         if found in (JSON, TABLE) and reading.format == "auto" and _named(name) is None:
             raise DataError(
                 f"{str(error)[:-1]} (it looks like {found.name}; data.format=text reads it as text)."

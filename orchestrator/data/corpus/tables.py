@@ -12,7 +12,7 @@ from itertools import chain, islice
 from typing import BinaryIO
 
 from orchestrator.data.corpus.conversations import Document, has_conversation
-from orchestrator.data.corpus.encodings import as_utf8, is_binary, not_utf8
+from orchestrator.data.corpus.encodings import as_utf8, not_utf8
 from orchestrator.data.corpus.field_paths import matching_names
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
 from orchestrator.data.corpus.rows import USUAL_FIELDS, documents_in, has_document, no_field
@@ -102,7 +102,7 @@ def _lines(stream: BinaryIO, path: str) -> Iterator[str]:
             try:
                 line.encode()
             except UnicodeEncodeError:
-                raise not_utf8(path, (line + text.read(4096)).encode("utf-8", "surrogateescape"), number) from None
+                raise not_utf8(path, line.encode("utf-8", "surrogateescape"), number) from None
         if len(line) > MAX_ROW_BYTES:
             raise row_too_large(f"{path}, line {number}")
         yield line
@@ -160,8 +160,6 @@ def _no_header(readings: list[list[_Header]], first: int, field: str, path: str)
     widest = [max(headers, key=lambda one: _filled(one.names)) for headers in readings]
     usual = (at for at, one in enumerate(widest) if any(matching_names(one.names, name) for name in USUAL_FIELDS))
     number = next(usual, first)
-    if is_binary("".join(widest[number].names).encode()):
-        return DataError(f"{path} is not text, although its name says so; export it as CSV in UTF-8.")
     names = [name for name in widest[number].names if name.strip()]
     return no_field(f"{path}, line {number + 1}", field, names, ", add a first line that names the columns")
 

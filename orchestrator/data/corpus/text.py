@@ -8,10 +8,9 @@ from collections.abc import Iterable, Iterator
 from typing import BinaryIO
 
 from orchestrator.data.corpus.embedded_pictures import PICTURES, PictureFilter
-from orchestrator.data.corpus.encodings import SAMPLE_BYTES, as_utf8, is_binary, is_utf8, not_utf8
+from orchestrator.data.corpus.encodings import SAMPLE_BYTES, as_utf8, is_binary, is_utf8, not_text, not_utf8
 from orchestrator.data.corpus.reading import END_OF_TEXT, Reading
 from orchestrator.data.corpus.streams import blocks_of
-from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
 MAX_DOCUMENT_BYTES = 4 * 2**20
@@ -86,11 +85,7 @@ def _character_end(text: bytes, limit: int) -> int:
 def _check_text(document: bytes, path: str, first_line: int, reading: Reading) -> None:
     """Raise DataError when a document is binary, or text in another encoding than UTF-8."""
     if is_binary(document[:SAMPLE_BYTES]):
-        raise DataError(
-            f"{path} is not text, nor a known format; leave it out of data.source, for example with a pattern such as "
-            "DIR/*.txt, or set data.encoding if it is text after all, or decompress it and set data.id_type if it has "
-            "token ids."
-        )
+        raise not_text(path)
     try:
         document.decode()
     except UnicodeDecodeError:

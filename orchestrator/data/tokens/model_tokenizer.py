@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import json
 import os
 import re
@@ -17,7 +16,7 @@ import tokenizers
 
 from checkpoint.storage.urls import local_path, open_place
 from orchestrator.data.config import TEMPLATE_ENDINGS, is_hub_name
-from orchestrator.data.corpus.encodings import as_utf8
+from orchestrator.data.corpus.encodings import decoded
 from orchestrator.data.corpus.files import MAX_WHOLE, read_whole, readable
 from orchestrator.data.corpus.formats import check_pointer
 from orchestrator.data.digest import digest
@@ -130,7 +129,7 @@ def sentencepiece_file(source: str, revision: str, definition: str) -> bytes | N
 def _definition(source: str, content: bytes) -> str:
     """Return the text of a tokenizer.json. Raises DataError for the files that are taken for one."""
     check_pointer(content, f"data.tokenizer '{source}'")
-    text = _text(content)
+    text = decoded(content)
     if _HAS_MODEL.search(text):
         return text
     name = source.rpartition("/")[2].lower()
@@ -209,9 +208,9 @@ def model_tokenizer(source: str, read: ReadFile, further: Callable[[], Sequence[
         settings[TOOL_TEMPLATE] = templates["tool_use"]
     if others := {name: one for name, one in templates.items() if name not in ("default", "tool_use")}:
         settings[FURTHER_TEMPLATES] = others
-    former = _as_its_class_splits(source, _text(definition), config, read)
+    former = _as_its_class_splits(source, decoded(definition), config, read)
     is_llama = str(config.get("tokenizer_class")).startswith("Llama")
-    plain = former if is_llama else _text(definition)
+    plain = former if is_llama else decoded(definition)
     listed = _with_tokens(plain, _listed_tokens(config))
     declared = _all_tokens(plain, config, older, numbered)
     own = listed if declared == _listed_tokens(config) else _with_tokens(plain, declared)
@@ -337,7 +336,7 @@ def _templates(
         names = sorted({"tool_use", *(name.removesuffix(".jinja") for name in further() if name.endswith(".jinja"))})
         files = {name: read(f"{_TEMPLATE_FOLDER}/{name}.jinja") for name in names}
         named = {"default": default} | {name: content for name, content in files.items() if content}
-        return {name: _text(content).replace("\r\n", "\n") for name, content in named.items()}
+        return {name: decoded(content).replace("\r\n", "\n") for name, content in named.items()}
     found = config.get("chat_template") or {}
     if isinstance(found, list):
         found = {str(one.get("name")): one.get("template") for one in found if isinstance(one, dict)}
@@ -370,7 +369,3 @@ def _as_its_class_splits(source: str, definition: str, config: dict[str, Any], r
     else:
         return definition
     return json.dumps(parsed, ensure_ascii=False)
-
-
-def _text(content: bytes) -> str:
-    return as_utf8(io.BytesIO(content)).read().decode("utf-8", "replace")

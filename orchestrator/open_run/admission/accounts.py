@@ -13,8 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from orchestrator.config.run_config import ConfigError
+from orchestrator.data.corpus.encodings import decoded
 from orchestrator.open_run.admission.door import folded
-from orchestrator.open_run.admission.files import decoded
 from orchestrator.open_run.admission.messages import MAX_NAME_BYTES, name_error
 from sharding.parts import PartError, load_part
 

@@ -12,16 +12,12 @@ from pydantic import TypeAdapter
 from actors.participant.storage.state_dir import DOORS
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import ConfigError
+from orchestrator.data.corpus.encodings import decoded
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.open_run.admission.door import DoorState
 from orchestrator.open_run.admission.line import PublicLine
 
 _STATE = TypeAdapter(DoorState)
-
-
-def decoded(data: bytes) -> str:
-    """Return the text of a file that any editor has saved. Windows' may write UTF-16."""
-    return data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", "replace")
 
 
 def edited_text(path: Path) -> str:

@@ -123,7 +123,7 @@ def test_a_long_chat_loses_its_oldest_exchanges_and_never_its_system_prompt(tmp_
         CorrectionLength(tmp_path).fitted(row)
 
 
-@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-8-sig"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-8-sig"])
 def test_an_edited_file_of_corrections_is_read_in_any_encoding_that_is_certain(tmp_path, encoding):
     feedback = Feedback(tmp_path)
     feedback.add(asked("Größe?"), "Zwölf.")
@@ -131,6 +131,16 @@ def test_an_edited_file_of_corrections_is_read_in_any_encoding_that_is_certain(t
     path.write_text(path.read_text(), encoding, newline="\r\n")
     feedback.add(asked("Peas?"), "March.")
     assert read(path)[0] == [["Größe?", "⟦Zwölf.⟧"], ["Peas?", "⟦March.⟧"]]
+
+
+def test_in_utf16_without_a_mark_it_gets_no_line_in_utf8(tmp_path):
+    feedback = Feedback(tmp_path)
+    feedback.add(asked("Peas?"), "March.")
+    (path,) = feedback.files()
+    path.write_bytes(edited := path.read_text().encode("utf-16-le"))
+    with pytest.raises(ValueError, match="save it as UTF-8"):
+        feedback.add(asked("Kale?"), "June.")
+    assert path.read_bytes() == edited
 
 
 def test_in_another_encoding_it_keeps_its_bytes(tmp_path):

@@ -6,6 +6,7 @@ import gzip
 import io
 import json
 import lzma
+from itertools import product
 
 import numpy as np
 import pytest
@@ -62,8 +63,9 @@ def refusal(read, *file, **settings):
     ],
 )
 def test_a_table_is_read_however_it_was_saved(read, table):
-    for line_end, encoding in (("\n", "utf-8"), ("\r\n", "utf-8-sig"), ("\r", "utf-16"), ("\r\n", "utf-16-be")):
+    for line_end, encoding in (("\n", "utf-8"), ("\r\n", "utf-8-sig"), ("\r", "utf-16")):
         assert read("a.csv", table.replace("\n", line_end).encode(encoding)) == TWO
+    assert read("a.csv", table.replace("\n", "\r\n").encode("utf-16-be"), encoding="utf-16-be") == TWO
 
 
 def test_quotes_and_line_breaks_in_cells_are_text(read):
@@ -206,7 +208,7 @@ def test_another_encoding_is_asked_for_and_then_read(read, text, encoding):
     for name, content in (("a.txt", text), ("a.csv", f"id,text\n1,{text}\n"), ("a.jsonl", row)):
         said = refusal(read, name, content.encode(encoding))
         assert "is not UTF-8; save the file as UTF-8, or set data.encoding" in said
-        assert next(word for word in text.split() if not word.isascii())[:5] in said
+        assert {"shift_jis": "cp932"}.get(encoding, encoding) in said
         assert read(name, content.encode(encoding), encoding=encoding) == [text]
         assert read(name, content, encoding=encoding) == [text], "UTF-8 beside it is not garbled"
 
@@ -216,10 +218,12 @@ def test_what_is_not_in_the_named_encoding_is_refused(read):
     assert "data.encoding 'ansi' is no encoding" in refusal(read, "a.txt", "a", encoding="ansi")
 
 
-def test_utf16_needs_no_mark_and_token_ids_are_not_taken_for_it(read):
-    for text in ("Grüße\n", "Съешь же ещё этих булок\n"):
-        for encoding in ("utf-16-le", "utf-16-be", "utf-32-le"):
-            assert read("a.txt", text.encode(encoding)) == [text]
+def test_utf16_without_a_mark_is_asked_for_and_token_ids_are_not_taken_for_it(read):
+    for text, encoding in product(("Grüße", "Съешь же ещё этих булок"), ("utf-16-le", "utf-16-be", "utf-32-le")):
+        row = json.dumps({"text": text}, ensure_ascii=False)
+        for name, content in (("a.txt", text), ("a.csv", f"id,text\n1,{text}\n"), ("a.jsonl", row)):
+            assert "data.encoding=utf-16-le" in refusal(read, name, content.encode(encoding))
+            assert read(name, content.encode(encoding), encoding=encoding) == [text]
     assert read("a.txt", "今天天气很好\n".encode("utf-16-le"), encoding="utf-16-le") == ["今天天气很好\n"]
     assert "is not text" in refusal(read, "ids", (np.arange(1000, dtype="<u2") % 64 + 1).tobytes())
 
