@@ -50,9 +50,9 @@ def _check_reading(data: DataConfig) -> None:
 
 def check_run(command: str, config: RunConfig) -> None:
     """Raise ValueError for what a command that trains or serves would refuse at its start."""
+    from orchestrator.inference.evaluation.scheduled import check_tasks
     from orchestrator.open_run.admission.preflight import check_public_url
     from orchestrator.run.checkpoints.resume import check_choice
-    from orchestrator.run.features.evaluations import check_tasks
     from orchestrator.run.preparation.resolve import check_has_corpus, check_schedules, with_run_id
 
     config = check_preparation(config, REPORT if command == "reference" else OF_A_RUN)

@@ -266,7 +266,7 @@ def _host(
     """Take part in one run of a club, and return the exit code. Raises StartAgainError if the club is in another."""
     from orchestrator.club import runner
     from orchestrator.club.host import HostOptions, training_of
-    from tessera.club_system import CalledMachine
+    from orchestrator.club.this_machine import CalledMachine
 
     runs.check_command("host", config)
     asked = HostOptions(**options)

@@ -12,6 +12,7 @@ from checkpoint.sealing.charter import Charter
 from orchestrator.artifacts.trustee.command import approve_command, plain_printer
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed
+from orchestrator.club.folder.wanted_scores import standing_grant
 from orchestrator.club.formats.approval import approval_code
 from orchestrator.club.founding.joining import check_lab_corpus
 from orchestrator.club.log.changes import AllowScores, Intention
@@ -21,7 +22,6 @@ from orchestrator.club.people.governance import Governance, Question, ask, reque
 from orchestrator.club.people.setting_requests import SettingRequests
 from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.features.club_scores import standing_grant
 
 
 def approve(options: argparse.Namespace, console: Console) -> int:

@@ -21,13 +21,13 @@ from orchestrator.club.switching.status import status_lines
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.standard_streams import has_reader
+from orchestrator.open_run.contributor.display import standing_line
 from orchestrator.run.control.run_connection import RunConnection, connect
 from orchestrator.run.local.active_runs import find_report, find_run
 from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting_joins
 from orchestrator.run.local.orphans import command_settings
 from orchestrator.run.slurm.waiting_jobs import waiting_jobs
 from orchestrator.telemetry.incidents.incident import about
-from orchestrator.telemetry.terminal.contributor import standing_line
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 
 WATCH_INTERVAL_S = 1.0

@@ -36,6 +36,7 @@ from orchestrator.club.folder.settings import kept_url
 from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import RESTORED, newest_timeline, standing_of
 from orchestrator.club.folder.version_results import delete_rival_manifests
+from orchestrator.club.folder.wanted_scores import WantedScores
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import pinned_checkpoints
 from orchestrator.club.log.club_log import ClubLog
@@ -53,7 +54,6 @@ from orchestrator.club.versions.room import delete_forgotten
 from orchestrator.club.versions.shared_text import DISK_SHARE, has_room, tokens_of, unpack_tokens
 from orchestrator.club.versions.version_data import DATA
 from orchestrator.run.doctor.greeting import Greeter
-from orchestrator.run.features.club_scores import WantedScores
 from orchestrator.run.joining.clock import CLOCK, Clock
 
 # The time between two looks into the store. Each request to a bucket costs money.

@@ -19,6 +19,7 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.lab_seats import seated
 from orchestrator.club.folder.settings import kept_url, with_club_store
 from orchestrator.club.folder.start import RESTART_S, TO_CONFIRM, printable, start_lines, take_over_folder
+from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import (
     StoredState,
     keep_notice,
@@ -48,7 +49,6 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, RunEnded
-from orchestrator.run.joining.state_disk import place_state
 from orchestrator.run.joining.ticket_config import WHAT_IS_SENT, greeter, is_void, known_addresses, with_corpus_if_there
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
 from orchestrator.run.participants.tickets import Settings, Ticket

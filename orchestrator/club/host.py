@@ -28,6 +28,7 @@ from orchestrator.club.folder.settings import (
     with_own_store,
 )
 from orchestrator.club.folder.start import FOLLOWING, RESTART_S, end_command, start_lines, take_over_folder
+from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import (
     StoredState,
     keep_notice,
@@ -66,7 +67,6 @@ from orchestrator.data.digest import digest
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, RunEnded
-from orchestrator.run.joining.state_disk import place_state
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder
 from orchestrator.run.participants.run_settings import flat

@@ -14,12 +14,12 @@ from orchestrator.club.folder.stored_state import RESTORED
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.life import events as life
 from orchestrator.club.life.events import Present
+from orchestrator.club.lobby_display import Arrival, LobbyDisplay, LobbyView
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.club.network.port import SilentPort, bound_host
 from orchestrator.club.system import System
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.offers import Shortfall
-from orchestrator.telemetry.lobby import Arrival, LobbyDisplay, LobbyView
 
 
 def awaited_after_restore(training: Training, present: Present) -> Shortfall | None:

@@ -21,6 +21,7 @@ from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import printable, take_over_folder
+from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import keep_notice, mark_finished, standing_of
 from orchestrator.club.folder.version_results import is_last
 from orchestrator.club.formats.charters import install_succession
@@ -54,7 +55,6 @@ from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, Role, RunEnded, StartOverError
-from orchestrator.run.joining.state_disk import place_state
 from orchestrator.telemetry.incidents.incident import all_names, names
 
 OVERDUE_S = 3 * rule.BEAT_S

@@ -1,6 +1,6 @@
 """All that a club's commands need of the machine that they run on, but for its files.
 
-The commands and the Python API use `tessera.club_system.ThisMachine`. The simulation hands in a subclass whose time is
+The commands and the Python API use `orchestrator.club.this_machine.ThisMachine`. The simulation hands in a subclass whose time is
 virtual, whose calls stay in one process, and whose threads take turns.
 """
 
@@ -21,6 +21,7 @@ from actors.transport.connections.address import join_address, split_optional_po
 from checkpoint.sealing.charter import Charter
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.formats.versions import DraftedRun
+from orchestrator.club.lobby_display import LobbyDisplay
 from orchestrator.club.network.asking import NETWORK, Network
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.club.network.meeting import MeetingPort
@@ -31,7 +32,6 @@ from orchestrator.run.doctor.greeting import Greeter, greet_all
 from orchestrator.run.doctor.path import measure_speed
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.system import JoiningSystem, RunningSystem
-from orchestrator.telemetry.lobby import LobbyDisplay
 
 
 class System(JoiningSystem):

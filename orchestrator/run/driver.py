@@ -39,6 +39,7 @@ from orchestrator.artifacts.trustee.sealed_run import readers
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.environment.output.standard_streams import others_write_to, write_in_background
+from orchestrator.planning.averaging_advice import expected_slow_averaging
 from orchestrator.run.attach import LivingSite, find_living_site
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
 from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
@@ -66,7 +67,6 @@ from orchestrator.run.ending.interrupts import (
     sigterm_raises,
 )
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
-from orchestrator.run.features.averaging_advice import expected_slow_averaging
 from orchestrator.run.features.choice import features_of
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.features.site_kinds import kind_of_site
@@ -139,7 +139,7 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     except AlreadyFinishedError as error:
         if not (submission_id() and config.layout.reserved_stages):
             raise
-        from orchestrator.run.features.door import publish_end
+        from orchestrator.open_run.door_and_page import publish_end
 
         # An open run's job is repeated until it succeeds, and the run may have finished between two attempts.
         console.print(f"There is nothing left to train. {error}")

@@ -18,6 +18,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.driver import TelemetryOutputDelayed, TelemetryOutputFailed
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
+from orchestrator.inference.answering.page_proxy import PageProxy
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.format.changes import resolved_changes
 from orchestrator.telemetry.incidents.arrivals import awaited
@@ -30,7 +31,6 @@ from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.report.run_end import RunEnd
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError, Sink
 from orchestrator.telemetry.sinks.live_page import LivePage
-from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from orchestrator.telemetry.sinks.ray_metrics import RayMetrics
 from orchestrator.telemetry.sinks.recorder import Recorder
 from orchestrator.telemetry.sinks.wandb_sink import WandbSink

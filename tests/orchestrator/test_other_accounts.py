@@ -16,9 +16,9 @@ from orchestrator.config.loading import load
 from orchestrator.environment.output import own_account
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.own_account import is_own_account
+from orchestrator.inference.answering.page_proxy import PageProxy
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.sinks.live_page import PageServer
-from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from tests.orchestrator.club.member_page.conftest import finished, page  # noqa: F401
 from tests.orchestrator.inference.gateway.support import serving
 

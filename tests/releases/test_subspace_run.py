@@ -15,10 +15,10 @@ from actors.run_events.driver import SettingChanged
 from checkpoint.states.state_file import open_state
 from orchestrator.cli.main import main
 from orchestrator.open_run.admission.files import OwnerFiles
+from orchestrator.open_run.contributor.display import Standing
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.joining.last_join import last_join
 from orchestrator.telemetry.ledger.ledger_file import read_ledger
-from orchestrator.telemetry.terminal.contributor import Standing
 from tests.releases.clubs import state_home
 from tests.releases.conftest import FOLDER
 from tests.releases.test_open_run import configured, verified_tokens

@@ -22,13 +22,13 @@ from orchestrator.open_run.contributor.cards import (
     seat_folder,
     seat_key,
 )
+from orchestrator.open_run.contributor.display import standing_line
 from orchestrator.open_run.contributor.door_queue import RunFinishedError
 from orchestrator.open_run.contributor.role import ContributorRole, limits_config
 from orchestrator.run.joining.background import Waiting, service_unit, start_in_background
 from orchestrator.run.joining.runner import join_checked
 from orchestrator.run.joining.system import RunningSystem
 from orchestrator.run.local.join_lock import TakenElsewhereError, present_joins
-from orchestrator.telemetry.terminal.contributor import standing_line
 from tessera.process_system import ProcessSystem
 
 STOPPED = 130

@@ -18,12 +18,12 @@ from orchestrator.club.host import HostOptions, training_of
 from orchestrator.club.host_config import host_config, other_clubs, remembered_for, settings_in, taken_over_id
 from orchestrator.club.succession import inherited_club, take_over
 from orchestrator.club.system import CommandSystem
+from orchestrator.club.this_machine import ThisMachine
 from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.doctor.command import warn_of_unused_proxies
 from orchestrator.run.joining.background import service_unit
 from tessera import runs
-from tessera.club_system import ThisMachine
 from tessera.dry_run import check_run
 from tessera.own_parts import prepared
 

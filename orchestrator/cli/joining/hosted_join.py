@@ -11,11 +11,11 @@ from orchestrator.cli.joining.join import How
 from orchestrator.club import runner
 from orchestrator.club.backup import remember_command
 from orchestrator.club.system import CommandSystem
+from orchestrator.club.this_machine import ThisMachine
 from orchestrator.run.joining.background import service_unit, start_in_background
 from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.tickets import Ticket
-from tessera.club_system import ThisMachine
 
 
 def join_hosted(

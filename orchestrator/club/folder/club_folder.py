@@ -17,6 +17,7 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.host_record import is_stray
+from orchestrator.club.folder.missed_records import MissedDecisions, SharedTallies, begun_genesis
 from orchestrator.club.folder.version_results import checkpoint_of, with_losses
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Version, version_of
@@ -27,7 +28,6 @@ from orchestrator.club.log.rules import changed
 from orchestrator.club.log.state import ClubState
 from orchestrator.config.run_config import ConfigError
 from orchestrator.inference.gateway.choices import Choice
-from orchestrator.run.features.missed_records import MissedDecisions, SharedTallies, begun_genesis
 from orchestrator.run.participants.guest_store import RESUME, URL
 from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger, LedgerFile
 from orchestrator.telemetry.ledger.serving_file import RunIdentity

@@ -17,6 +17,7 @@ from checkpoint.storage.run_claims import check_writable
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import check_hosted_trustees
 from orchestrator.club.folder.host_record import DEFAULT_ID, Training
+from orchestrator.club.folder.state_disk import make_kept_folder
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import pinned_checkpoints
 from orchestrator.config.given import verbatim
@@ -24,9 +25,8 @@ from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import validated
 from orchestrator.data.config import NO_CORPUS
+from orchestrator.inference.evaluation.scheduled import check_tasks
 from orchestrator.migrations.stored_settings import completed, omitted
-from orchestrator.run.features.evaluations import check_tasks
-from orchestrator.run.joining.state_disk import make_kept_folder
 from orchestrator.run.participants.run_settings import flat, is_decided, may_share, shared_meaning
 from sharding.generic.version import requirement
 from sharding.plan.steering import GO_BACK, MIX, STEERABLE

@@ -21,6 +21,7 @@ from orchestrator.club.backup import remember_command
 from orchestrator.club.folder.host_record import DECLARED, Training, checked_person, person_group
 from orchestrator.club.folder.lab_seats import chosen_degrees
 from orchestrator.club.folder.settings import asked_settings, check_new_store, with_own_store
+from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import StoredState, keep_notice, mark_given_up, standing_of
 from orchestrator.club.formats.approval import approval_lines, terms_of
 from orchestrator.club.formats.notice import Application, Notice
@@ -51,7 +52,6 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.offers import Shortfall
-from orchestrator.run.joining.state_disk import place_state
 from orchestrator.run.local.join_lock import only_join
 from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.tickets import Ticket

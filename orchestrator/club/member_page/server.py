@@ -44,11 +44,11 @@ from orchestrator.club.versions.contributions import Contributions
 from orchestrator.club.versions.file_check import show_contribution
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.own_account import is_own_transport
+from orchestrator.inference.answering.page_proxy import ANSWER_S, PageProxy
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.keys import KeyFile
 from orchestrator.inference.gateway.server import MAX_BODY, preflight, refusal
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.telemetry.sinks.page_proxy import ANSWER_S, PageProxy
 from orchestrator.telemetry.telemetry import Telemetry
 
 log = logging.getLogger("tessera.page")

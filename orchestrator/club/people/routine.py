@@ -12,6 +12,7 @@ from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import REVOKED
+from orchestrator.club.folder.wanted_scores import WantedScores
 from orchestrator.club.log import changes as log
 from orchestrator.club.log.changes import Intention, Word
 from orchestrator.club.log.club_log import ClubLog
@@ -20,7 +21,6 @@ from orchestrator.club.log.rules import NotReadyError, RuleError, changed
 from orchestrator.club.log.run_rules import why_not_allowed
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.versions.fallback import ending_of
-from orchestrator.run.features.club_scores import WantedScores
 
 
 def sign_routine(club: ClubFolder, club_log: ClubLog, store: Store, earlier: EarlierClub | None) -> None:

@@ -23,6 +23,7 @@ from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import KEEPERS, kept_url
+from orchestrator.club.folder.state_disk import place_further_state
 from orchestrator.club.formats.charters import install_succession, trustee_name
 from orchestrator.club.formats.labs import LabsPlan, SignedCut
 from orchestrator.club.formats.notice import Notice
@@ -30,7 +31,6 @@ from orchestrator.club.log.changes import CutAnew
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.switching.rule import CutSpeed
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.joining.state_disk import place_further_state
 from sharding.local_config import LocalOverride
 
 AWAITS_CUTS = "awaits.cuts"

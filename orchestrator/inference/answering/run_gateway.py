@@ -28,6 +28,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.inference.answering.exchange import Exchange
 from orchestrator.inference.answering.own_vocabulary import draft_model_problem, own_vocabulary
+from orchestrator.inference.answering.page_proxy import PageProxy
 from orchestrator.inference.answering.participant_calls import Actors, fetch_vocabulary
 from orchestrator.inference.answering.run_keys import MemberKeys, MeshKeys, OwnKeys
 from orchestrator.inference.gateway.choices import choices_of
@@ -39,7 +40,6 @@ from orchestrator.inference.gateway.vocabulary import Vocabulary
 from orchestrator.inference.serving.client import MeshModel
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
-from orchestrator.telemetry.sinks.page_proxy import PageProxy
 
 log = logging.getLogger("tessera.gateway")
 NOTE = "gateway.json"

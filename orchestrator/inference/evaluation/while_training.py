@@ -1,4 +1,4 @@
-"""One scheduled evaluation of a run that trains: the process that `orchestrator.run.features.evaluations` starts.
+"""One scheduled evaluation of a run that trains: the process that `orchestrator.inference.evaluation.scheduled` starts.
 
 It reads a `Job` from standard input, ends when that is closed, and prints its `Result`. It asks the stages like
 `tessera eval --run`, and holds no weights. Only the last stage sees its grants, and only its own entry gets the scores.
@@ -31,10 +31,10 @@ from actors.inference.serving.requests import (
 )
 from orchestrator.environment.output.evaluations import Figure
 from orchestrator.inference.evaluation.file_loss import FILE_WINDOW, FileLoss
+from orchestrator.inference.evaluation.scheduled import Job, Result, trustee_keys
 from orchestrator.inference.evaluation.subjects import MeshSubject
 from orchestrator.inference.gateway.vocabulary import Vocabulary
 from orchestrator.run.control.run_connection import connect
-from orchestrator.run.features.evaluations import Job, Result, trustee_keys
 from orchestrator.telemetry.config import is_task_name
 
 GRANTED_TOKENS = 1 << 40

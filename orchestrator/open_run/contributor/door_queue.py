@@ -11,10 +11,10 @@ from orchestrator.environment.output.files import write_atomic
 from orchestrator.open_run.admission.client import DoorClient, NoDoorError
 from orchestrator.open_run.admission.door import ask_again_s
 from orchestrator.open_run.admission.messages import Answer, Terms
+from orchestrator.open_run.contributor.display import Standing
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.clock import Clock
 from orchestrator.telemetry.format.text import duration
-from orchestrator.telemetry.terminal.contributor import Standing
 
 RETRY_S = 10.0
 """The seconds between two requests while no door answers."""

@@ -34,6 +34,7 @@ from orchestrator.environment.output.files import write_atomic
 from orchestrator.open_run.admission.client import DoorClient
 from orchestrator.open_run.admission.messages import Terms
 from orchestrator.open_run.contributor.cards import equal_share, own_share, usable_cards, with_card
+from orchestrator.open_run.contributor.display import Standing
 from orchestrator.open_run.contributor.door_queue import RETRY_S, DoorQueue
 from orchestrator.open_run.contributor.minimums import Machine, contributor_config, costs, fitting_settings, shortfalls
 from orchestrator.run.joining.background import Waiting
@@ -44,7 +45,6 @@ from orchestrator.run.joining.ticket_config import REPORTS
 from orchestrator.run.joining.ticket_holder import joined_site
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.telemetry.terminal.contributor import Standing
 
 NEWS_S = 15.0
 """The seconds between two requests to a door while this machine works."""

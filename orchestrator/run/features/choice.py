@@ -11,18 +11,18 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.core.steering_rules import CLUB_LEVEL
 from actors.transport.security.identity import Owner
 from checkpoint.storage.store import Store
+from orchestrator.club.folder.earlier_cuts import EarlierCuts
+from orchestrator.club.folder.missed_records import MissedRecords
+from orchestrator.club.folder.wanted_scores import WantedScores
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.working_folder import restore_working_folder
+from orchestrator.inference.evaluation.scheduled import ScheduledEvaluations, evaluation_job
+from orchestrator.planning.averaging_advice import AveragingWatch
 from orchestrator.run.control.kept_changes import ChangeKeeper
-from orchestrator.run.features.averaging_advice import AveragingWatch
 from orchestrator.run.features.catching_up import CatchingUp
-from orchestrator.run.features.club_scores import WantedScores
 from orchestrator.run.features.common_store import CommonStore
-from orchestrator.run.features.earlier_cuts import EarlierCuts
-from orchestrator.run.features.evaluations import ScheduledEvaluations, evaluation_job
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.features.mirrored_checkpoints import MirroredCheckpoints
-from orchestrator.run.features.missed_records import MissedRecords
 from orchestrator.run.features.profiler_traces import ProfilerTraces
 from orchestrator.run.mirror.collecting import may_keep_on_nodes
 from orchestrator.run.participants.report import continues_report
@@ -55,7 +55,7 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     if needs_common_store and not (context.has_own_cluster or context.has_attached):
         yield CommonStore(context)
     if config.layout.reserved_stages and site.founds and site.trains:
-        from orchestrator.run.features.door import DoorAndPage
+        from orchestrator.open_run.door_and_page import DoorAndPage
 
         yield DoorAndPage(context)
     if config.telemetry.eval_tasks and config.mesh.hosted:
@@ -65,7 +65,7 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     elif config.telemetry.eval_tasks:
         context.notify("The site with the owner's key runs telemetry.eval_tasks, and this one does not.")
     if config.serve.answers:
-        from orchestrator.run.features.gateway import Gateway
+        from orchestrator.inference.answering.gateway_feature import Gateway
 
         yield Gateway(context)
     if config.mesh.hosted:

@@ -26,13 +26,13 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import Journal, placed_lines
+from orchestrator.open_run.contributor.display import ContributorDisplay
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
 from orchestrator.telemetry.ledger.ledger_tail import LedgerTail
 from orchestrator.telemetry.ledger.serving_file import add_tallies
 from orchestrator.telemetry.telemetry import Telemetry
-from orchestrator.telemetry.terminal.contributor import ContributorDisplay
 
 LIBRARY_LOG = "libraries.log"
 """The file in the report's folder with what Ray and other libraries of the driver print."""

@@ -11,12 +11,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.environment.output.own_account import is_own_account
+from orchestrator.inference.answering import talk_box
+from orchestrator.inference.answering.page_proxy import PATHS, PageProxy
 from orchestrator.telemetry.incidents.incident import Incident
-from orchestrator.telemetry.page import talk_box
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.page.page_style import REFRESH
 from orchestrator.telemetry.report.report import Report
-from orchestrator.telemetry.sinks.page_proxy import PATHS, PageProxy
 
 HOSTS = ("127.0.0.1", "localhost")
 """Names under which the page may be asked for. With any other name, a web site could read it through the browser."""

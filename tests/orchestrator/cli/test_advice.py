@@ -9,12 +9,12 @@ import pytest
 
 from actors.transport.connections.refusals import Refusals
 from orchestrator.cli.main import main
+from orchestrator.club import this_machine as club_system
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.member_page.corrections import Corrections
 from orchestrator.club.versions.contributions import Contributions
 from orchestrator.config.loading import load
 from orchestrator.environment.output.standard_streams import standard_console
-from tessera import club_system
 from tests.orchestrator.club.homes import Homes
 from tests.releases.clubs import unpack_club
 

@@ -14,9 +14,9 @@ from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.backup import remember_command
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.formats.notice import store_notice
 from orchestrator.club.log.head import stored_head
-from orchestrator.run.joining.state_disk import place_state
 from tests.orchestrator.club.labs import CPU, FOUNDING, code_in
 from tests.orchestrator.club.login_nodes import advised
 from tests.releases.labs import job_spec, site_folder

@@ -11,11 +11,11 @@ import pytest
 from orchestrator.cli.status import missing_without_driver
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.open_run import door_and_page as door
 from orchestrator.open_run.public_page.health import read_summary
 from orchestrator.run import attach, driver
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
-from orchestrator.run.features import door
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import DESCRIPTION, job_exit_code

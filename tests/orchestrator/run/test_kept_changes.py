@@ -14,9 +14,9 @@ from orchestrator.cli import set_settings as command
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
+from orchestrator.planning.averaging_advice import _advice
 from orchestrator.run.control.kept_changes import ChangeJournal, ChangeKeeper, signed_order
 from orchestrator.run.control.setting_orders import given_values
-from orchestrator.run.features.averaging_advice import _advice
 from sharding.plan.steering import Change, History
 
 SETTINGS = ["run_id=lab", "train.steps=60000", "optimizer.schedule=wsd", "optimizer.lr=3e-4"]

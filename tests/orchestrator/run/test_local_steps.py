@@ -11,7 +11,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
-from orchestrator.run.features.averaging_advice import AveragingWatch, expected_slow_averaging
+from orchestrator.planning.averaging_advice import AveragingWatch, expected_slow_averaging
 from orchestrator.run.reference.command import _commit_record
 from orchestrator.run.reference.routes import recorded_routes, regular_routes
 from orchestrator.run.reference.training import ReferenceStep

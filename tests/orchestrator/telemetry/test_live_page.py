@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from orchestrator.telemetry.page import talk_box
+from orchestrator.inference.answering import talk_box
+from orchestrator.inference.answering.page_proxy import PageProxy
 from orchestrator.telemetry.sinks import live_page
 from orchestrator.telemetry.sinks.live_page import LivePage
-from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from tests.orchestrator.inference.gateway.support import serving
 from tests.orchestrator.telemetry import runs
 

@@ -21,7 +21,7 @@ from orchestrator.artifacts.shares.division import shares_of
 from orchestrator.artifacts.shares.lineage import lineage_of
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.artifacts.verification import proven_run, served_tokens
-from orchestrator.run.features.missed_records import MissedDecisions, SharedTallies
+from orchestrator.club.folder.missed_records import MissedDecisions, SharedTallies
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
 from orchestrator.telemetry.ledger.shares_config import SharesConfig

@@ -17,9 +17,9 @@ from actors.participant.stored_proofs import packed
 from actors.steps.consensus.decision import Decision
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
+from orchestrator.club.folder import missed_records
+from orchestrator.club.folder.missed_records import MissedRecords
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.features import missed_records
-from orchestrator.run.features.missed_records import MissedRecords
 from orchestrator.run.participants.report import open_telemetry, report_folder
 from orchestrator.telemetry.ledger.ledger_file import LedgerFile, read_ledger
 from tests.actors.steps.support.builders import commit_record

@@ -16,8 +16,8 @@ from orchestrator.club.member_page.jobs import Jobs
 from orchestrator.club.member_page.page import PORT_FILE, MemberPage
 from orchestrator.club.member_page.server import RunNow
 from orchestrator.config.run_config import RunConfig
+from orchestrator.inference.answering.page_proxy import PageProxy
 from orchestrator.inference.gateway.choices import Choice
-from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from tests.orchestrator.club.conftest import finished  # noqa: F401
 from tests.orchestrator.club.homes import Machines
 from tests.orchestrator.inference.gateway.support import marked_vocabulary, serving, until

@@ -14,6 +14,7 @@ from actors.limits.allowance import LEAVE
 from checkpoint.kept import has_wish
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.consent import pending_requests
+from orchestrator.club import this_machine as club_system
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.member_page.access import OWN_KEY, key_path
 from orchestrator.club.member_page.command_routes import KINDS, CommandRoutes
@@ -24,7 +25,6 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.role import RunEnded
-from tessera import club_system
 from tests.orchestrator.club.homes import copy_kept_files
 from tests.orchestrator.club.member_page.conftest import opened
 from tests.orchestrator.inference.gateway.support import until

@@ -54,7 +54,7 @@ from orchestrator.environment.output.console import PlainConsole
 from rich.console import Console
 from orchestrator.config.run_config import RunConfig
 from orchestrator.club.life.events import RunEnded
-from tessera.club_system import ThisMachine
+from orchestrator.club.this_machine import ThisMachine
 
 folder, machine = Path(sys.argv[1]), ThisMachine("")
 with machine.command(folder, RunConfig(), PlainConsole()):

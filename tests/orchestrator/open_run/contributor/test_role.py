@@ -27,13 +27,13 @@ from orchestrator.open_run.admission.client import DoorClient
 from orchestrator.open_run.admission.messages import Answer
 from orchestrator.open_run.contributor import minimums
 from orchestrator.open_run.contributor.account import own_account
+from orchestrator.open_run.contributor.display import Standing
 from orchestrator.open_run.contributor.door_queue import DoorQueue
 from orchestrator.open_run.contributor.role import MAX_FAILURES
 from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN, Waiting
 from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.last_join import last_join, remember_join
 from orchestrator.run.joining.role import RunEnded
-from orchestrator.telemetry.terminal.contributor import Standing
 from tessera.process_system import ProcessSystem
 from tests.orchestrator.open_run.admission.test_service import client_of, config, line_of, opened, own_state  # noqa: F401
 

@@ -11,7 +11,7 @@ from orchestrator.artifacts.trustee.sealed_run import with_trustees
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.evaluations import read_figures
-from orchestrator.run.features.evaluations import MAX_HOURS, Job, ScheduledEvaluations, evaluation_job
+from orchestrator.inference.evaluation.scheduled import MAX_HOURS, Job, ScheduledEvaluations, evaluation_job
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.telemetry.runs import Clock, status
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.club.folder.state_disk import make_kept_folder, place_state
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.joining.state_disk import make_kept_folder, place_state
 
 SNAPSHOT = "Ada/states/one.state"
 CHECKPOINT = "kept.checkpoints/c1/part.distcp"

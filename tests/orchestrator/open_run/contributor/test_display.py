@@ -15,9 +15,9 @@ from actors.steps.consensus.details import summary
 from actors.steps.core.fault_kinds import Fault
 from orchestrator.config.loading import load
 from orchestrator.environment.output.console import PlainConsole
+from orchestrator.open_run.contributor.display import LINE_S, ContributorDisplay, Standing, activity
 from orchestrator.open_run.public_page.publisher import _stages
 from orchestrator.telemetry.incidents.incident import Notice
-from orchestrator.telemetry.terminal.contributor import LINE_S, ContributorDisplay, Standing, activity
 from orchestrator.telemetry.terminal.mesh_map import render_status
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.open_run.admission.test_service import status_of

@@ -27,10 +27,10 @@ from actors.interface.status import MeshStatus, RunPhase
 from actors.run_events.base import RunEvent
 from checkpoint.sealing.keys import PrivateKey
 from orchestrator.artifacts.trustee.key_folder import played_keys
+from orchestrator.club.folder.wanted_scores import standing_grant
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.output.evaluations import Figure, add_figures
-from orchestrator.run.features.club_scores import standing_grant
 from orchestrator.telemetry.config import is_task_name
 from orchestrator.telemetry.incidents.evaluations import Evaluated, EvaluationFailed, EvaluationSkipped
 
