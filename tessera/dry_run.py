@@ -13,6 +13,7 @@ from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.config.paths import OF_A_RUN, REPORT, check_places, check_protocols, with_absolute_paths
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
+from orchestrator.run.features.extension import RUN_EXTENSIONS
 from sharding.parts import find_part
 from tessera import runs
 from tessera.own_parts import with_parts
@@ -50,8 +51,6 @@ def _check_reading(data: DataConfig) -> None:
 
 def check_run(command: str, config: RunConfig) -> None:
     """Raise ValueError for what a command that trains or serves would refuse at its start."""
-    from orchestrator.inference.evaluation.scheduled import check_tasks
-    from orchestrator.open_run.admission.preflight import check_public_url
     from orchestrator.run.checkpoints.resume import check_choice
     from orchestrator.run.preparation.resolve import check_has_corpus, check_schedules, with_run_id
 
@@ -75,13 +74,5 @@ def check_run(command: str, config: RunConfig) -> None:
         return
     runs.check_address(config)
     check_choice(config.checkpoint)
-    check_public_url(config.public)
-    account = config.public.accounts.partition(":")[0]
-    if account not in ("", "list"):
-        find_part("account", account)
-    if config.serve.answers:
-        from orchestrator.inference.answering.run_gateway import listen_address  # it imports a web server
-
-        listen_address(config.serve.listen)
-    if config.telemetry.eval_tasks:
-        check_tasks(config, reads_files=False)
+    for extension in RUN_EXTENSIONS.all():
+        extension.check(config)

@@ -25,6 +25,7 @@ from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_stor
 from orchestrator.run.cluster.address import host_and_port
 from orchestrator.run.ending.errors import AlreadyFinishedError, TerminatedError
 from orchestrator.run.ending.interrupts import sigterm_raises
+from orchestrator.run.features.extension import RUN_EXTENSIONS, check_extensions
 from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.local.orphans import orphaned_run
 from orchestrator.run.local.ray_job import job_exit_code
@@ -100,10 +101,8 @@ def run_command(
 ) -> int:
     """Do what `run` does, and return the exit code of the process. In a Ray job, that is 0 also after a clean stop."""
     watcher = watcher or command_watcher(config, console)
-    if config.public.page and not config.public.install:
-        from orchestrator.open_run.public_page.offered_wheel import ask_to_publish
-
-        ask_to_publish(console)
+    for extension in RUN_EXTENSIONS.all():
+        extension.ask_user(config, console)
     try:
         code = run(command, config, command_line, console, watcher)
     except TerminatedError:  # unlike Ctrl+C, this may be found in a log much later
@@ -141,7 +140,9 @@ class _PrintingCallbacks(CallbackList):
 
 
 def check_command(command: str, config: RunConfig) -> None:
-    """Raise ConfigError for a setting that a command does not take."""
+    """Raise ConfigError for a setting that a command does not take, and MissingExtensionError."""
+    if command != "reference":  # it only trains
+        check_extensions(config)
     for name in ("faults", "churn") if command not in ("simulate", "reference", "serve") else ():
         if getattr(config, name):
             raise ConfigError(f"{name}: only `tessera simulate` takes this setting.")

@@ -19,6 +19,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, cast
 
@@ -36,6 +37,7 @@ from orchestrator.environment.output.standard_streams import FILE_WIDTH
 from orchestrator.run.ending.own_process import prepare_own_process
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.participants.names import run_name
+from sharding.extensions import Hook
 from sharding.parts import PartError
 from tessera import runs
 from tessera.callbacks import CallbackList, Event, Result, Step
@@ -48,6 +50,17 @@ MAX_WAITING = 100_000
 """Messages that wait for slow callbacks. Beyond, the driver waits, too; the participants never do."""
 PATHS = ("path", "place", "base", "folder", "file", "participants", "trial")
 """The arguments of jobs that name a file or a folder."""
+
+Run = Callable[[RunConfig, str, Console, runs.Watcher], int]
+"""Carries out a run as `runs.run` does."""
+
+# The calls that extensions carry out. Their `api_hooks.py` has the contract of each.
+PLAN: Hook[Callable[..., object]] = Hook("orchestrator", "api_hooks", "plan")
+HOST: Hook[Callable[..., tuple[RunConfig, Run]]] = Hook("orchestrator", "api_hooks", "host")
+VERSIONS: Hook[Callable[[str], object]] = Hook("orchestrator", "api_hooks", "versions")
+BACKUP: Hook[Callable[[Path], object]] = Hook("orchestrator", "api_hooks", "backup")
+RESTORE: Hook[Callable[[Path], object]] = Hook("orchestrator", "api_hooks", "restore")
+MODEL_PLACE: Hook[Callable[[str, int, int | None], str]] = Hook("orchestrator", "api_hooks", "model_place")
 
 
 class Caller(io.TextIOBase):
@@ -147,14 +160,10 @@ def _load_config(caller: Caller, **settings: Any) -> object:
 
 
 def _plan(caller: Caller, participants: str, tokens: float, trial: str = "", **settings: Any) -> object:
-    from orchestrator.environment.output.files import plain
-    from orchestrator.planning.command import make_plan, plan_json
-    from orchestrator.planning.trial.prices import with_trial
-
+    plan = PLAN.require("tessera.plan")
     config = _config(caller, **settings)
-    config = with_trial(for_planning(config, source_writer("plan", config, caller.ray)), trial)
-    plan = make_plan(config, participants, tokens, settings["arguments"], _given(**settings))
-    return plain(plan_json(plan))
+    config = for_planning(config, source_writer("plan", config, caller.ray))
+    return plan(config, participants, tokens, trial, settings["arguments"], _given(**settings))
 
 
 def _export(
@@ -163,16 +172,13 @@ def _export(
     from orchestrator.artifacts.export.export import DTYPES, export_model
     from orchestrator.artifacts.export.new_folder import local_folder
     from orchestrator.artifacts.export.saved_model import with_saved_model
-    from orchestrator.club.folder.club_folder import checkpoint_place
-    from orchestrator.club.job_end import check_newest_is_final
-    from orchestrator.club.system import System
 
     if options["dtype"] not in DTYPES:
         raise ValueError(f"dtype={options['dtype']!r} must be one of {', '.join(DTYPES)}.")
     path = local_folder(folder)
-    if commit is None and not version:
-        check_newest_is_final(place, System())
-    place = checkpoint_place(place, version, commit)
+    finders = [MODEL_PLACE.require(f"version={version}")] if version else MODEL_PLACE.all()
+    for find_place in finders:
+        place = find_place(place, version, commit)
     with_saved_model(place, commit, base, lambda saved: export_model(saved, path, **options), caller.warn)
     return path
 
@@ -189,22 +195,16 @@ def _generate(
 
 
 def _versions(caller: Caller, run_id: str) -> object:
-    from orchestrator.club.folder.club_folder import versions_json
-
-    return versions_json(run_id)
+    return VERSIONS.require("tessera.versions")(run_id)
 
 
 def _backup(caller: Caller, file: str) -> object:
-    from orchestrator.club.backup import write_backup
-
     check_outside_job("file", file)
-    return write_backup(Path(file).expanduser())
+    return BACKUP.require("tessera.backup")(Path(file).expanduser())
 
 
 def _restore(caller: Caller, file: str) -> object:
-    from orchestrator.club.backup import restore_backup
-
-    return restore_backup(Path(file).expanduser()).clubs
+    return RESTORE.require("tessera.restore")(Path(file).expanduser())
 
 
 JOBS: dict[str, Callable[..., object]] = {
@@ -224,14 +224,12 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     command = request["job"]
     settings = request["arguments"]
     options = settings.pop("options", None)
+    run: Run
     if options:
-        from orchestrator.club.host_config import host_config
-
-        config, given = host_config(
-            settings["path"], settings["arguments"], options["name"], layers=settings["layers"], warn=caller.warn
-        )
+        config, run = HOST.require("tessera.host")(options, warn=caller.warn, **settings)
     else:
         config = _config(caller, **settings, command=command)
+        run = partial(runs.run, command)
     caller.send(callbacks=config.telemetry.callbacks)
     places = REPORT if command == "reference" else OF_A_RUN
     config = prepared(config, source_writer(command, config, caller.ray), places=places)
@@ -246,31 +244,9 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     console = PlainConsole(
         file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet
     )
-    command_line = _command_line(command, **settings)
-    if options:
-        code = _host(config, options, given, command_line, console, caller.watcher)
-    else:
-        code = runs.run(command, config, command_line, console, caller.watcher)
+    code = run(config, _command_line(command, **settings), console, caller.watcher)
     if code == 1:
         raise RunError(caller.watcher.failure)
-
-
-def _host(
-    config: RunConfig,
-    options: Mapping[str, Any],
-    given: frozenset[str],
-    command_line: str,
-    console: Console,
-    watcher: runs.Watcher,
-) -> int:
-    """Take part in one run of a club, and return the exit code. Raises StartAgainError if the club is in another."""
-    from orchestrator.club import runner
-    from orchestrator.club.host import HostOptions, training_of
-    from orchestrator.club.this_machine import CalledMachine
-
-    runs.check_command("host", config)
-    asked = HostOptions(**options)
-    return runner.host(config, training_of(config, asked), asked, given, console, CalledMachine(command_line, watcher))
 
 
 def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> str:

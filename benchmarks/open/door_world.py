@@ -43,14 +43,15 @@ from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.messages import read_request
 from orchestrator.open_run.admission.service import DoorService
 from orchestrator.open_run.contributor.minimums import Machine
+from orchestrator.open_run.contributor.system import ContributorSystem
 from orchestrator.run.doctor.greeting import Greeter
+from orchestrator.run.ending.errors import EXIT_CODES
 from orchestrator.run.joining.background import comes_back
 from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.role import RunEnded
-from orchestrator.run.joining.system import Run, RunningSystem
+from orchestrator.run.joining.system import Run
 from orchestrator.run.joining.ticket_config import joining_config
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.run.site_ending import EXIT_CODES
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Quality
 from orchestrator.testing.runtime.home import Home
@@ -103,8 +104,8 @@ class _VirtualClock(Clock):
         sleep(seconds)
 
 
-class _StrangersSystem(RunningSystem):
-    """The machine that a stranger's command is handed; see `RunningSystem` for its methods."""
+class _StrangersSystem(ContributorSystem):
+    """The machine that a stranger's command is handed; see `ContributorSystem` for its methods."""
 
     def __init__(self, world: DoorWorld, person: Person) -> None:
         self._world = world

@@ -1,6 +1,6 @@
 """All that a club's commands need of the machine that they run on, but for its files.
 
-The commands and the Python API use `orchestrator.club.this_machine.ThisMachine`. The simulation hands in a subclass whose time is
+The commands and the Python API use `this_machine.ThisMachine`. The simulation hands in a subclass whose time is
 virtual, whose calls stay in one process, and whose threads take turns.
 """
 

@@ -25,12 +25,11 @@ from orchestrator.club.member_page.server import RunNow
 from orchestrator.club.system import CommandSystem
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.standard_streams import finish_output
-from orchestrator.run.ending.errors import TerminatedError
+from orchestrator.run.ending.errors import EXIT_CODES, TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.background import comes_back, start_other
 from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run
-from orchestrator.run.site_ending import EXIT_CODES
 from orchestrator.run.slurm.idle_watch import IdleState, idle_limited
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE

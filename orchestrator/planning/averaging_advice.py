@@ -9,6 +9,8 @@ from actors.run_events.base import RunEvent
 from actors.run_events.driver import SlowAveraging
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
+from orchestrator.run.features.feature import Feature
+from orchestrator.telemetry.ledger.genesis import Genesis
 
 # Of a run's time: above the first the run says so, and the advice aims at the second.
 MOST_SHARE = 0.2
@@ -25,6 +27,25 @@ HOME_UP_MBPS = 20.0
 # Assumed speeds: no device is measured before the start.
 GPU_FLOPS = 50e12
 CORE_FLOPS = 50e9
+
+
+class AveragingAdvice(Feature):
+    """Tells the user if averaging takes too much of each step."""
+
+    def prepared(self, config: RunConfig) -> None:
+        """Predict it for a run that is about to be launched."""
+        context = self.context
+        is_new = config.site.trains and not context.has_attached
+        if is_new and (advice := expected_slow_averaging(config, local=context.has_own_cluster)):
+            context.telemetry.report(advice)
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """Begin to measure."""
+        self._watch = AveragingWatch(config, self.context.telemetry.report)
+
+    def commit(self, record: CommitRecord) -> None:
+        """Take the times of a step."""
+        self._watch.commit(record)
 
 
 def expected_slow_averaging(config: RunConfig, *, local: bool) -> SlowAveraging | None:

@@ -39,7 +39,6 @@ from orchestrator.artifacts.trustee.sealed_run import readers
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.environment.output.standard_streams import others_write_to, write_in_background
-from orchestrator.planning.averaging_advice import expected_slow_averaging
 from orchestrator.run.attach import LivingSite, find_living_site
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
 from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
@@ -53,6 +52,7 @@ from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.elastic.restart import Restarts, resolved_again
 from orchestrator.run.elastic.supervisor import Supervisor, is_supervised
 from orchestrator.run.ending.errors import (
+    EXIT_CODES,
     AlreadyFinishedError,
     LaunchFailedError,
     RestartNeededError,
@@ -68,8 +68,8 @@ from orchestrator.run.ending.interrupts import (
 )
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.features.choice import features_of
+from orchestrator.run.features.extension import RUN_EXTENSIONS, kind_of_site
 from orchestrator.run.features.feature import DriverContext, Feature
-from orchestrator.run.features.site_kinds import kind_of_site
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, wait_while_kept
 from orchestrator.run.local.orphans import command_settings, orphaned_run
@@ -137,13 +137,13 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     try:
         return _start(config, command_line, local, console, watch)
     except AlreadyFinishedError as error:
-        if not (submission_id() and config.layout.reserved_stages):
+        repeating = [extension for extension in RUN_EXTENSIONS.all() if extension.repeats_job(config)]
+        if not (submission_id() and repeating):
             raise
-        from orchestrator.open_run.door_and_page import publish_end
-
-        # An open run's job is repeated until it succeeds, and the run may have finished between two attempts.
+        # The job is repeated until it succeeds, and the run may have finished between two attempts.
         console.print(f"There is nothing left to train. {error}")
-        publish_end(config, console)
+        for extension in repeating:
+            extension.found_finished(config, console)
         return EXIT_CODES["finished"]
 
 
@@ -267,8 +267,10 @@ class Driver:
         self._has_taken_over = living is None
         self.is_outlived = living is not None
         """Whether the run goes on without this driver: its participants have left, or it has not taken them over."""
+        names = first_participants(config)
+        display = self._kind.display(config, console)
         self.telemetry = open_telemetry(
-            config, folder, command_line, console, participants=first_participants(config), record=False
+            config, folder, command_line, console, participants=names, record=False, display=display
         )
 
     def run(self, start: RunConfig, news: Sequence[RunEvent], terminal: int | None) -> int:
@@ -384,9 +386,8 @@ class Driver:
             start = share_cluster(start, here, report, own=is_local, devices=own_devices(self._config))
         for event in news:
             report(event)
-        can_adapt = self._site.manages and self._site.trains and self._living is None
-        if can_adapt and (slow := expected_slow_averaging(start, local=is_local)):
-            report(slow)
+        for feature in self._features:
+            feature.prepared(start)
         return start
 
     @property

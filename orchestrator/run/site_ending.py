@@ -18,17 +18,16 @@ from orchestrator.environment.output.standard_streams import can_ask, finish_out
 from orchestrator.run.checkpoints.final_checkpoint import has_store, show_checkpoint
 from orchestrator.run.checkpoints.stopped_job import name_checkpoint_later
 from orchestrator.run.cluster.connection import is_cluster_gone
-from orchestrator.run.ending.errors import StopRequestedError, TerminatedError
+from orchestrator.run.ending.errors import EXIT_CODES, StopRequestedError, TerminatedError
 from orchestrator.run.ending.interrupts import ignore_sigterm
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
+from orchestrator.run.features.extension import kind_of_site
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.local.ray_job import stop_grace_s, submission_id
 from orchestrator.run.local.shared_home import Place
 from orchestrator.run.monitoring.monitor import RunMonitor
-from orchestrator.run.participants.report import is_contributor
 from orchestrator.run.participants.voter_removal import removal_without_driver
 
-EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 STOP_REASON = "stopped by the run's owner"
 CLEAN_UP_S = 2.0
 """The part of the time granted by `ray job stop` that the driver needs to end the participants and write the report."""
@@ -143,7 +142,7 @@ class SiteEnding:
     def leave(self) -> None:
         """Let this site's participants finish their work and leave; the run continues without them."""
         stays = " If nobody else has this part of the model, this machine stays until somebody takes its place."
-        if is_contributor(self._config):  # founders have every stage
+        if not kind_of_site(self._config).may_hold_only_replica:
             stays = ""
         self._notify(f"Finishing the work under way, then leaving the run.{stays} Ctrl+C again ends at once.")
         for actor in self._context.actors():

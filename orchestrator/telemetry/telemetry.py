@@ -18,7 +18,6 @@ from actors.run_events.base import RunEvent
 from actors.run_events.driver import TelemetryOutputDelayed, TelemetryOutputFailed
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
-from orchestrator.inference.answering.page_proxy import PageProxy
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.format.changes import resolved_changes
 from orchestrator.telemetry.incidents.arrivals import awaited
@@ -30,7 +29,7 @@ from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.report.run_end import RunEnd
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError, Sink
-from orchestrator.telemetry.sinks.live_page import LivePage
+from orchestrator.telemetry.sinks.live_page import LivePage, Panel
 from orchestrator.telemetry.sinks.ray_metrics import RayMetrics
 from orchestrator.telemetry.sinks.recorder import Recorder
 from orchestrator.telemetry.sinks.wandb_sink import WandbSink
@@ -70,8 +69,8 @@ class Telemetry:
         self.run_continues = False
         """Whether this site has ended, and other sites go on."""
         self.newest_status: MeshStatus | None = None
-        self.gateway: PageProxy | None = None
-        """How this process reaches the run's API, if it has one."""
+        self.panel: Panel | None = None
+        """What an extension has added to the live page."""
         self.report_problem = ""
         """Why the report files are not complete; empty if nothing is wrong."""
         self.steering: Steering | None = None
@@ -212,10 +211,10 @@ class Telemetry:
         """Whether the outputs are closed, or being closed."""
         return self._finished
 
-    def talk_to(self, proxy: PageProxy) -> None:
-        """Let the live page talk to the model behind this gateway."""
-        self.gateway = proxy
-        self._each(lambda sink: sink.talk_to(proxy) if isinstance(sink, LivePage) else None)
+    def show_panel(self, panel: Panel) -> None:
+        """Add a panel to the live page."""
+        self.panel = panel
+        self._each(lambda sink: sink.show_panel(panel) if isinstance(sink, LivePage) else None)
 
     @property
     def page_url(self) -> str:

@@ -23,11 +23,21 @@ COMPANIONS = (*STATES.values(), ".absmax", ".quant_map", ".nested_absmax", ".nes
 """These endings of its name give the other tensors that belong to a matrix in 4 bits."""
 NO_BITSANDBYTES = "model.frozen=nf4 needs bitsandbytes on this machine: run `pip install bitsandbytes`."
 MAX_STATE_BYTES = 4096
+OLDEST_4_BIT_CARD = (6, 0)
+"""bitsandbytes has no kernels below this capability, and ends the process when one is missing."""
 
 
 def has_bitsandbytes() -> bool:
     """Whether this machine can compute with weights in 4 bits."""
     return importlib.util.find_spec("bitsandbytes") is not None
+
+
+def is_too_old_for_4_bits(device: str) -> bool:
+    """Whether bitsandbytes would end the process on a device."""
+    from sharding.accelerators import NVIDIA, accelerator
+
+    kind = accelerator(device)
+    return kind is NVIDIA and (kind.properties().capability or OLDEST_4_BIT_CARD) < OLDEST_4_BIT_CARD
 
 
 def part_names(name: str) -> list[str]:

@@ -53,7 +53,7 @@ def test_the_live_page_does_not_lend_its_key_to_another_account(tmp_path):
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_GET(self):
-                PageProxy("127.0.0.1", served.port, served.guard.own_key).forward(self)
+                PageProxy("127.0.0.1", served.port, served.guard.own_key).answer(self)
 
         with answering(Handler) as port:
             keys = ("none", "", served.keys.create("colleague"), served.keys.create("other")[:-1])

@@ -7,6 +7,7 @@ from functools import cache
 
 import pytest
 
+from tests.shape.extensions import COMMANDS, EXTENSIONS, is_within
 from tests.shape.modules import Module, component_graph, cycles, file_graph, folder_graph, load
 
 NETWORK = {"ray", "asyncio", "socket"}
@@ -58,9 +59,9 @@ def test_the_product_imports_no_benchmark_test_bed_or_test() -> None:
         assert not {name.split(".")[0] for name in module.imports()} & {"benchmarks", "tests"}, module.name
 
 
-def test_only_the_command_line_imports_the_api() -> None:
+def test_only_the_commands_and_the_extensions_import_the_api() -> None:
     users = {name for name, module in modules().items() if "tessera" in {one.split(".")[0] for one in module.imports()}}
-    assert {name for name in users if not name.startswith(("tessera", "orchestrator.cli.", "benchmarks."))} == set()
+    assert {name for name in users if not is_within(name, ["tessera", COMMANDS, *EXTENSIONS])} == set()
 
 
 def test_there_is_no_import_cycle_between_files_or_folders() -> None:
@@ -70,14 +71,10 @@ def test_there_is_no_import_cycle_between_files_or_folders() -> None:
 
 
 def test_subfolders_hide_no_import_cycle_between_components() -> None:
-    """If `run/answering` imports `export`, then `export` must not import `run/checkpoints`."""
+    """If `run/checkpoints` imports `artifacts/saved`, then `artifacts/export` must not import `run/local`."""
     graph = component_graph(modules())
-    assert {
-        "orchestrator.inference.serving",
-        "orchestrator.inference.gateway",
-        "orchestrator.artifacts.export",
-    } <= graph["orchestrator.run"]
-    assert "orchestrator.telemetry.ledger" in graph["orchestrator.telemetry"]
+    assert {"orchestrator.artifacts", "orchestrator.telemetry"} <= graph["orchestrator.run"]
+    assert "orchestrator.run" in graph["orchestrator.inference"]
     assert cycles(graph) == []
 
 

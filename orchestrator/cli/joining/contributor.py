@@ -25,11 +25,10 @@ from orchestrator.open_run.contributor.cards import (
 from orchestrator.open_run.contributor.display import standing_line
 from orchestrator.open_run.contributor.door_queue import RunFinishedError
 from orchestrator.open_run.contributor.role import ContributorRole, limits_config
+from orchestrator.open_run.contributor.system import ContributorMachine, ContributorSystem
 from orchestrator.run.joining.background import Waiting, service_unit, start_in_background
 from orchestrator.run.joining.runner import join_checked
-from orchestrator.run.joining.system import RunningSystem
 from orchestrator.run.local.join_lock import TakenElsewhereError, present_joins
-from tessera.process_system import ProcessSystem
 
 STOPPED = 130
 
@@ -42,7 +41,7 @@ def contribute(
     how: How,
     console: Console,
     block: str = "",
-    system: RunningSystem | None = None,
+    system: ContributorSystem | None = None,
     exchange: Callable[[str, bytes, int], bytes] = exchange_over_tcp,
 ) -> int:
     """Contribute until the run is finished or the user ends the command; return the exit code.
@@ -54,7 +53,7 @@ def contribute(
     """
     own = limits_config(settings)
     use_proxy(own.mesh.proxy)
-    machine = system or ProcessSystem("tessera join")
+    machine = system or ContributorMachine("tessera join")
     seat = "" if how is How.SERVICE else own_seat(line.run_id, is_restarted=machine.is_restarted)
     known = stored_account() if name else None
     if known and known.name != name and how is not How.SERVICE and (seat or present_joins(line.run_id)):

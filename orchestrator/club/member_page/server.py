@@ -88,7 +88,10 @@ class RunNow:
     @staticmethod
     def of(telemetry: Telemetry | None) -> RunNow:
         """Return what the telemetry of a run knows."""
-        return RunNow() if telemetry is None else RunNow(telemetry.newest_status, telemetry.gateway, telemetry.page_url)
+        if telemetry is None:
+            return RunNow()
+        gateway = telemetry.panel if isinstance(telemetry.panel, PageProxy) else None
+        return RunNow(telemetry.newest_status, gateway, telemetry.page_url)
 
 
 class _Decision(BaseModel):

@@ -17,7 +17,7 @@ class Gateway(Feature):
         if context.config.mesh.hosted:
             self._gateway.awaited = lambda: context.telemetry.awaited
         if self._gateway.proxy is not None:
-            context.telemetry.talk_to(self._gateway.proxy)
+            context.telemetry.show_panel(self._gateway.proxy)
 
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
         """Pass requests on to the participants."""

@@ -11,6 +11,8 @@ from http.server import BaseHTTPRequestHandler
 from actors.inference.accounting.key_list import PREFIX
 from orchestrator.environment.output.own_account import is_own_account
 from orchestrator.environment.output.own_requests import is_own_request
+from orchestrator.inference.answering import talk_box
+from orchestrator.telemetry.page.markup import Markup
 
 PATHS = ("/v1/models", "/v1/completions", "/v1/chat/completions")
 MAX_BODY = 4 << 20
@@ -20,15 +22,22 @@ ANSWER_S = 300.0
 
 @dataclass(frozen=True)
 class PageProxy:
-    """Where the gateway listens."""
+    """Where the gateway listens. It is also the live page's `Panel` in which one talks to the model."""
 
     host: str
     port: int
     key: str = field(repr=False)
     """The key with which the page gets in; empty if its user needs an API key."""
 
-    def forward(self, request: BaseHTTPRequestHandler) -> None:
+    def content(self) -> tuple[Markup, str]:
+        """Return the chat box and its script."""
+        return talk_box.talk_box(), talk_box.SCRIPT
+
+    def answer(self, request: BaseHTTPRequestHandler) -> None:
         """Answer a request as the gateway does. If the browser hangs up, so does this at the next token."""
+        if request.path not in PATHS:
+            request.send_error(HTTPStatus.NOT_FOUND)
+            return
         length = request.headers.get("Content-Length", "0")
         if not is_own_request({name.title(): value for name, value in request.headers.items()}):
             request.send_error(HTTPStatus.FORBIDDEN)

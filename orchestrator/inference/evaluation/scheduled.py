@@ -27,12 +27,13 @@ from actors.interface.status import MeshStatus, RunPhase
 from actors.run_events.base import RunEvent
 from checkpoint.sealing.keys import PrivateKey
 from orchestrator.artifacts.trustee.key_folder import played_keys
-from orchestrator.club.folder.wanted_scores import standing_grant
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.output.evaluations import Figure, add_figures
+from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.telemetry.config import is_task_name
 from orchestrator.telemetry.incidents.evaluations import Evaluated, EvaluationFailed, EvaluationSkipped
+from orchestrator.telemetry.ledger.genesis import Genesis
 
 PROGRAM = (sys.executable, "-m", "orchestrator.inference.evaluation.while_training")
 LOG = "evaluation.log"
@@ -85,8 +86,11 @@ def check_tasks(config: RunConfig, *, reads_files: bool = True) -> None:
         raise ConfigError("telemetry.eval_tasks needs lm-evaluation-harness: install the extra `eval`.")
 
 
-def evaluation_job(config: RunConfig) -> Job:
-    """Return the job of a run with resolved settings. Raises ConfigError if it could never be done."""
+def evaluation_job(config: RunConfig, standing_grant: Callable[[], str] | None = None) -> Job:
+    """Return the job of a run with resolved settings. Raises ConfigError if it could never be done.
+
+    `standing_grant` returns the grant of a machine that has one in place of the trustees' keys.
+    """
     tasks = config.telemetry.eval_tasks
     if not config.site.trains:
         raise ConfigError("telemetry.eval_tasks is for `tessera train`. Evaluate this run with `tessera eval --run`.")
@@ -98,9 +102,8 @@ def evaluation_job(config: RunConfig) -> Job:
     rules = score_rules(ParticipantSections(**ParticipantSections.taken_from(config)))
     if rules.is_head_public:
         rules = ScoreRules()
-    elif config.mesh.hosted:
-        grant = standing_grant(config.site.folder, config.checkpoint.first_timeline)
-        return Job(config.run_id, tasks, config.telemetry.eval_limit, grant=str(grant))
+    elif standing_grant is not None:
+        return Job(config.run_id, tasks, config.telemetry.eval_limit, grant=standing_grant())
     elif not rules.trustees:
         raise ConfigError(
             "telemetry.eval_tasks needs scores, which only trustees can grant: set checkpoint.trustees=[owner]."
@@ -211,3 +214,30 @@ class _Running:
     began: float
     has_delayed: bool = False
     """Whether a later evaluation was skipped for it."""
+
+
+class Evaluations(Feature):
+    """Runs `telemetry.eval_tasks` on their schedule. Raises ConfigError."""
+
+    def __init__(self, context: DriverContext, standing_grant: Callable[[], str] | None = None) -> None:
+        super().__init__(context)
+        self._job = evaluation_job(context.config, standing_grant)
+        self._schedule: ScheduledEvaluations | None = None
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """Count from the newest step, so that a replaced driver does not repeat an evaluation."""
+        context = self.context
+        first = max(config.checkpoint.first_commit, context.telemetry.last_commit)
+        every = config.telemetry.eval_every
+        self.close()
+        self._schedule = ScheduledEvaluations(self._job, every, first, context.folder, context.telemetry.report)
+
+    def status(self, status: MeshStatus) -> None:
+        """Report an evaluation that has ended, and start one that is due."""
+        if self._schedule is not None:
+            self._schedule.look(status)
+
+    def close(self) -> None:
+        """End the evaluation under way."""
+        if self._schedule is not None:
+            self._schedule.close()

@@ -37,10 +37,10 @@ from orchestrator.open_run.contributor.cards import equal_share, own_share, usab
 from orchestrator.open_run.contributor.display import Standing
 from orchestrator.open_run.contributor.door_queue import RETRY_S, DoorQueue
 from orchestrator.open_run.contributor.minimums import Machine, contributor_config, costs, fitting_settings, shortfalls
+from orchestrator.open_run.contributor.system import ContributorSystem
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.last_join import remember_join, remembered_settings
 from orchestrator.run.joining.role import RunEnded, StartOverError
-from orchestrator.run.joining.system import RunningSystem
 from orchestrator.run.joining.ticket_config import REPORTS
 from orchestrator.run.joining.ticket_holder import joined_site
 from orchestrator.run.local.join_lock import running_join
@@ -90,7 +90,7 @@ class ContributorRole:
     """
 
     def __init__(
-        self, client: DoorClient, settings: Sequence[str], waiting: Waiting, system: RunningSystem, block: str = ""
+        self, client: DoorClient, settings: Sequence[str], waiting: Waiting, system: ContributorSystem, block: str = ""
     ) -> None:
         self.queue = DoorQueue(client, waiting, system.clock, system.has_finished)
         self._client = client

@@ -13,7 +13,7 @@ from sharding.config import NO_OWN_BLOCK, ModelConfig
 from sharding.limits import allowed_cores
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec
-from sharding.pretrained.published import has_bitsandbytes
+from sharding.pretrained.published import has_bitsandbytes, is_too_old_for_4_bits
 
 if TYPE_CHECKING:
     import torch
@@ -25,8 +25,6 @@ MEASURED_FLOPS = 2e9
 REPEATS = 3
 TOLERANCE_4_BITS = 0.03
 """The relative error of a product, which is rounded to bf16."""
-OLDEST_4_BIT_CARD = (6, 0)
-"""bitsandbytes has no kernels below this capability, and ends the process when one is missing."""
 
 
 def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float:
@@ -88,14 +86,6 @@ def main(device: str, threads: int) -> None:
         found = "CPU", peak_flops("cpu", torch.float32), free.machine, ()
         types = False, has_bitsandbytes()
     sys.stdout.write(json.dumps((*found, *types)) + "\n")
-
-
-def is_too_old_for_4_bits(device: str) -> bool:
-    """Whether bitsandbytes would end the process on a device."""
-    from sharding.accelerators import NVIDIA, accelerator
-
-    kind = accelerator(device)
-    return kind is NVIDIA and (kind.properties().capability or OLDEST_4_BIT_CARD) < OLDEST_4_BIT_CARD
 
 
 def multiplies_4_bits(device: str, dtype: torch.dtype) -> bool:

@@ -27,10 +27,6 @@ from actors.steps.checks.verdict import TOLERANCE
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
-from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.machines.known_cards import GEFORCE_SHARE, card_of, gpu_named
-from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.planning.machines.this_machine import is_too_old_for_4_bits
 from orchestrator.run.doctor.trial_result import TrialResult, without_personal_details
 from sharding.accelerators import accelerator
 from sharding.codecs.base import Array, Arrays
@@ -39,6 +35,7 @@ from sharding.config import AveragingConfig, CodecConfig, ModelConfig, Optimizer
 from sharding.devices import UnusableGpuError
 from sharding.engine.device_choice import choose_device, is_out_of_memory
 from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.extensions import Hook
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.local_config import ComputeType, LocalConfig
@@ -48,9 +45,14 @@ from sharding.plan.presets import matrix_parameters
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.names import hub_name
-from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
+from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes, is_too_old_for_4_bits
 from sharding.sampling.rule import SamplingRule
 from sharding.sections import Sections
+
+PLANNED_SECONDS: Hook[Callable[[RunConfig, StageEngine, float], float]] = Hook(
+    "orchestrator", "doctor_hooks", "planned_seconds"
+)
+"""Predicts the time of an engine's microbatch from its peak FLOP/s, so that a trial shows the prediction's error."""
 
 MODEL = ModelConfig(vocab_size=251, hidden_size=128, num_layers=2, num_heads=4, num_kv_heads=2, intermediate_size=192)
 TIMED_MODEL = replace(MODEL, hidden_size=1024, num_heads=16, num_kv_heads=8, intermediate_size=2816)
@@ -291,7 +293,7 @@ def _open_plan(replica: Replica, result: TrialResult) -> None:
     peak_flops = engine.peak_flops()
     stage = engine.spec.stage
     config = replace(config, local=replace(config.local, dtype=engine.computes_on.compute_type))
-    planned_s = StageCosts(config).microbatch_s(stage, _as_planned(engine, peak_flops), in_flight=1)
+    planned_speeds = [tokens.size / predict(config, engine, peak_flops) for predict in PLANNED_SECONDS.all()]
     planned = stage_memory(Sections(**Sections.taken_from(config)), stage, on_gpu=True).gpu
     engine = _open_engine(replace(config, local=replace(config.local, compile=True)), 0)
     assert engine.compilation is not None
@@ -300,22 +302,13 @@ def _open_plan(replica: Replica, result: TrialResult) -> None:
     needed_flops = 6 * len(stage.layers) * matrix_parameters(config.model)  # of a token, without what is recomputed
     result.measured = {
         **{f"{path}tokens_per_s": round(found) for path, found in speeds.items()},
-        "planned_tokens_per_s": round(tokens.size / planned_s),
+        **({"planned_tokens_per_s": round(planned_speeds[0])} if planned_speeds else {}),
         **{f"{path}share_of_peak": float(f"{found * needed_flops / peak_flops:.2g}") for path, found in speeds.items()},
         "card_mb": round(peak / 1e6),
         "planned_card_mb": round((planned.total - planned.imports) / 1e6),
     }
     if not engine.compilation.chosen:
         result.measured["compiled"] = without_personal_details(engine.compilation.take_notice())
-
-
-def _as_planned(engine: StageEngine, peak_flops: float) -> PlannedParticipant:
-    """Return an engine's card as the plan sees it: by its data sheet if that is known, and else by its peak."""
-    device = engine.computes_on
-    gpu = gpu_named(device.name)
-    card = None if gpu is None else card_of(gpu, bf16=device.compute_type == "bf16")
-    memory = accelerator(engine.device).properties().memory_bytes
-    return PlannedParticipant(device.name, GEFORCE_SHARE * peak_flops, memory, on_gpu=True, card=card)
 
 
 def _median_seconds(work: Callable[[int], object], engine: StageEngine) -> float:

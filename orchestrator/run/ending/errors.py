@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from orchestrator.config.run_config import ConfigError
 
+EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
+
 
 class RunFailedError(Exception):
     """The run failed; the message says why.

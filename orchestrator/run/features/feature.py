@@ -64,6 +64,9 @@ class Feature:
     def connected(self) -> None:
         """Ray is connected, and the report files are open."""
 
+    def prepared(self, config: RunConfig) -> None:
+        """The config has this site's part of the cluster. This is called once, unlike the next two hooks."""
+
     def before_launch(self, config: RunConfig) -> RunConfig:
         """Return the config with which participants are launched. Those of an earlier launch have ended."""
         return config

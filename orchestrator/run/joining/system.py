@@ -6,9 +6,7 @@ calls stay in one process, and whose threads take turns.
 
 from __future__ import annotations
 
-import contextlib
 import os
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
@@ -20,8 +18,6 @@ from rich.console import Console
 from actors.interface.config import MeshConfig
 from checkpoint.storage.folder_watch import FolderWatch
 from orchestrator.config.run_config import RunConfig
-from orchestrator.open_run.contributor.cards import Share, start_cards
-from orchestrator.open_run.contributor.minimums import Machine, measure
 from orchestrator.run.doctor.command import check_before_hosting, check_before_joining, show_connection
 from orchestrator.run.doctor.greeting import Greeter, check_reachable
 from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN
@@ -30,8 +26,6 @@ from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.ticket_config import advertised, greeter, joining_config, known_addresses
 from orchestrator.run.local.shared_home import Place
 from orchestrator.run.participants.tickets import Ticket
-
-PAGE_ANSWER_S = 15.0
 
 
 class Run(Protocol):
@@ -68,26 +62,6 @@ class JoiningSystem:
         """The machine, and the scheduler's job in which the command runs, if any."""
         return Place.here()
 
-    def has_finished(self, page: str, run_id: str) -> bool:
-        """Return whether the public page at a URL says, within `PAGE_ANSWER_S`, that this run has finished."""
-        from orchestrator.open_run.public_page.health import read_summary
-
-        if not page.startswith(("https://", "http://")):
-            return False
-        is_finished = threading.Event()
-
-        def read() -> None:
-            with contextlib.suppress(ValueError):
-                summary = read_summary(page)
-                if (summary.run_id, summary.state) == (run_id, "finished"):
-                    is_finished.set()
-
-        # A store waits minutes for a silent server, and the door may be back long before.
-        reader = threading.Thread(target=read, name="the run's page", daemon=True)
-        reader.start()
-        reader.join(PAGE_ANSWER_S)
-        return is_finished.is_set()
-
     def repeating(self, work: Callable[[], object], every_s: float, name: str) -> AbstractContextManager[None]:
         """Do some work again and again beside the block."""
         return repeating(work, every_s, name)
@@ -105,14 +79,6 @@ class JoiningSystem:
     def check_machine(self, config: RunConfig, console: Console, *, is_guest: bool) -> None:
         """Raise ConfigError if it could not take part."""
         (check_before_joining if is_guest else check_before_hosting)(config, console)
-
-    def measure(self, config: RunConfig, up_mbps: float) -> Machine:
-        """Measure its device and its memory, for the minimums of an open run."""
-        return measure(config, up_mbps)
-
-    def start_cards(self, folder: Path, cards: Sequence[int], share: Share, arguments: Sequence[str]) -> None:
-        """Keep the first of these cards, and start a command for each other one."""
-        start_cards(folder, cards, share, arguments)
 
     def ticket_config(self, ticket: Ticket, folder: Path, settings: Sequence[str]) -> RunConfig:
         """Return the config of the guest's participant, with a port that is free now."""

@@ -9,7 +9,6 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -19,19 +18,18 @@ from actors.interface.report_sink import ReportSink
 from actors.interface.status import Event
 from actors.interface.tallies import Tally
 from actors.participant.storage.stable_storage import has_begun
-from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import Journal, placed_lines
-from orchestrator.open_run.contributor.display import ContributorDisplay
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
 from orchestrator.telemetry.ledger.ledger_tail import LedgerTail
 from orchestrator.telemetry.ledger.serving_file import add_tallies
+from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.telemetry import Telemetry
 
 LIBRARY_LOG = "libraries.log"
@@ -48,12 +46,6 @@ def report_folder(config: RunConfig, suffix: str = "") -> Path:
     """Return the folder for the report files of a run. All runs of a club have the same id."""
     suffix += config.telemetry.folder_suffix or "-serve" * (config.mesh.hosted and not config.site.trains)
     return Path(config.telemetry.output) / f"{config.run_id}{suffix}"
-
-
-def is_contributor(config: RunConfig) -> bool:
-    """Whether this site is a stranger's machine that has come through the door of an open run."""
-    site = config.site
-    return not site.manages and len(site.names) == 1 and MachineName.parse(site.names[0]) is not None
 
 
 def continues_report(config: RunConfig) -> bool:
@@ -131,13 +123,9 @@ def open_telemetry(
     resume: bool = False,
     record: bool = True,
     clock: Callable[[], float] = time.time,
+    display: Callable[[], Sink] | None = None,
 ) -> Telemetry:
-    """Open the telemetry of a run, or of its reference. See `Telemetry.open` for `resume`, `record` and `clock`."""
-    display = None
-    if is_contributor(config) and not config.telemetry.verbose:
-        is_live = config.telemetry.progress != "lines" and console.is_terminal and not console.is_dumb_terminal
-        site = config.site
-        display = partial(ContributorDisplay, console, site.names[0], site.folder, config.limits, is_live=is_live)
+    """Open the telemetry of a run, or of its reference. See `Telemetry.open` for the keyword arguments."""
     telemetry = Telemetry.open(
         config.telemetry,
         run_id=config.run_id,

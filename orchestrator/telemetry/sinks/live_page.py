@@ -7,14 +7,14 @@ import time
 from collections.abc import Callable
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Protocol
 
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.environment.output.own_account import is_own_account
-from orchestrator.inference.answering import talk_box
-from orchestrator.inference.answering.page_proxy import PATHS, PageProxy
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.page.html import render_page
+from orchestrator.telemetry.page.markup import Markup
 from orchestrator.telemetry.page.page_style import REFRESH
 from orchestrator.telemetry.report.report import Report
 
@@ -27,11 +27,21 @@ RENDER_WAIT_S = 5.0
 """A request waits this long for a newer page. The thread that makes it comes by about once a second."""
 
 
+class Panel(Protocol):
+    """A part that an extension adds to the live page, with the requests that its script makes."""
+
+    def content(self) -> tuple[Markup, str]:
+        """Return its HTML and its script."""
+
+    def answer(self, request: BaseHTTPRequestHandler) -> None:
+        """Answer a request for any path but that of the page, in the request's thread. It checks who is asking."""
+
+
 class PageServer:
     """Serves one page on this machine. Raises OSError if the port is taken; with 0 it takes a free one."""
 
     def __init__(
-        self, port: int, content: Callable[[], bytes], proxy: Callable[[], PageProxy | None] = lambda: None
+        self, port: int, content: Callable[[], bytes], panel: Callable[[], Panel | None] = lambda: None
     ) -> None:
         class Handler(BaseHTTPRequestHandler):
             """Answers one request."""
@@ -50,9 +60,9 @@ class PageServer:
                     self.send_error(HTTPStatus.FORBIDDEN, explain="Only the account that started the run sees its page")
 
             def do_POST(self) -> None:
-                """Pass on a request of the box."""
-                if (gateway := proxy()) is not None and self.path in PATHS:
-                    gateway.forward(self)
+                """Pass on a request of the panel."""
+                if (shown := panel()) is not None:
+                    shown.answer(self)
                 else:
                     self.send_error(HTTPStatus.NOT_FOUND)
 
@@ -97,22 +107,22 @@ class LivePage:
         self._is_current = threading.Event()
         """An event that is set while the page has all that the report knows."""
         self._content = b""
-        self._proxy: PageProxy | None = None
+        self._panel: Panel | None = None
         self._render()
         self._next = clock()  # the empty page must not stand in for the first steps
-        self._server = PageServer(port, self._newest, lambda: self._proxy)
+        self._server = PageServer(port, self._newest, lambda: self._panel)
         self.url = self._server.url
 
-    def talk_to(self, proxy: PageProxy) -> None:
-        """Show a box in which one talks to the model behind this gateway."""
-        self._proxy = proxy
+    def show_panel(self, panel: Panel) -> None:
+        """Show this panel from now on."""
+        self._panel = panel
         self._render()
         self._next = self._clock()
 
     def _render(self) -> None:
         began = self._clock()
-        script, box = (REFRESH + talk_box.SCRIPT, talk_box.talk_box()) if self._proxy else (REFRESH, None)
-        self._content = render_page(self._report.to_dict(), script, box).encode()
+        markup, script = self._panel.content() if self._panel else (None, "")
+        self._content = render_page(self._report.to_dict(), REFRESH + script, markup).encode()
         self._asked.clear()
         self._next = self._clock() + (self._clock() - began) / MAX_RENDER_SHARE
         self._is_current.set()

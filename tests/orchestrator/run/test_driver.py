@@ -27,13 +27,14 @@ from actors.run_events.checkpoints import CheckpointCompleted, CheckpointNotWrit
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
+from orchestrator.club import driver_features
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run import driver, site_ending
 from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError, TerminatedError
-from orchestrator.run.features import choice, site_kinds
+from orchestrator.run.features import choice
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import check_unused
 from orchestrator.telemetry.report.report import Report
@@ -504,9 +505,9 @@ def drive(scene: Scene, monkeypatch: pytest.MonkeyPatch, name: str, **mesh: bool
 @pytest.mark.slow
 def test_a_clubs_machine_shows_its_past_before_ray_and_waits_for_its_participant(scene, monkeypatch) -> None:
     calls = mock.Mock(**{"member_trustee.return_value": contextlib.nullcontext()})
-    monkeypatch.setattr(site_kinds, "member_trustee", calls.member_trustee)
-    monkeypatch.setattr(site_kinds, "member_key", mock.Mock())
-    monkeypatch.setattr(choice, "MissedRecords", mock.Mock())
+    monkeypatch.setattr(driver_features, "member_trustee", calls.member_trustee)
+    monkeypatch.setattr(driver_features, "member_key", mock.Mock())
+    monkeypatch.setattr(driver_features, "MissedRecords", mock.Mock())
     monkeypatch.setattr(Telemetry, "show_past", calls.show_past)
     monkeypatch.setattr(driver, "connect_driver", calls.connect)
     scene.results = [lambda: "stopped"]

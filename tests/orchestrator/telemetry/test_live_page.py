@@ -142,7 +142,7 @@ def test_a_browser_shows_news_and_talks_to_the_model(
     with serving(tmp_path) as served:
         served.guard.needs_key, served.stages.text = True, "<img src=x onerror=hacked()></div>ü"
         served.stages.routes[9] = ("amber-bear", "<i>spare</i>")
-        page.talk_to(PageProxy("127.0.0.1", served.port, served.guard.own_key))
+        page.show_panel(PageProxy("127.0.0.1", served.port, served.guard.own_key))
         shown = subprocess.run(command, capture_output=True, text=True, check=True)
         foreign = urllib.request.Request(f"{page.url}/v1/completions", b"{}", {"Origin": "https://evil.example"})
         with pytest.raises(urllib.error.HTTPError, match="403") as refusal:

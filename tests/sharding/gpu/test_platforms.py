@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from benchmarks.devices.pretended_gpu import APPLE_GPU, RADEON, Card
+from orchestrator.planning import doctor_hooks
 from orchestrator.planning.machines.known_cards import card_of
 from orchestrator.run.doctor import device_trials
 from orchestrator.run.doctor.device_proof import FULL, SHORT
@@ -150,4 +151,4 @@ def test_the_mock_counts_the_copy_for_a_wider_mean_and_the_first_inner_step_make
 
 def test_the_doctor_knows_a_card_by_the_name_that_its_driver_gives():
     engine = mock.Mock(device="cpu", computes_on=Device("NVIDIA H100 80GB HBM3", "bf16"))
-    assert device_trials._as_planned(engine, 1.0).card == card_of("h100", bf16=True)
+    assert doctor_hooks._as_planned(engine, 1.0).card == card_of("h100", bf16=True)

@@ -14,7 +14,7 @@ from actors.limits.allowance import LEAVE
 from checkpoint.kept import has_wish
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.consent import pending_requests
-from orchestrator.club import this_machine as club_system
+from orchestrator.club import this_machine
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.member_page.access import OWN_KEY, key_path
 from orchestrator.club.member_page.command_routes import KINDS, CommandRoutes
@@ -96,13 +96,13 @@ def test_a_check_that_the_end_of_a_run_interrupts_says_so(finished, tmp_path, fi
 @pytest.mark.parametrize("end", [None, KeyboardInterrupt, TerminatedError, "Ctrl+C"])
 def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finished, monkeypatch, end):
     started = []
-    monkeypatch.setattr(club_system, "start_other", started.append)
+    monkeypatch.setattr(this_machine, "start_other", started.append)
     monkeypatch.setattr("tessera.process_system.end_with_terminal", lambda: None)
-    monkeypatch.setenv(club_system.COMMAND_BEFORE, "[]")  # so that it is deleted afterwards
+    monkeypatch.setenv(this_machine.COMMAND_BEFORE, "[]")  # so that it is deleted afterwards
     monkeypatch.setattr(INTERRUPTED, "is_set", lambda: end == "Ctrl+C")
     folder = site_folder(finished.at("Olga"))
     console = PlainConsole(file=io.StringIO())
-    machine = club_system.ThisMachine("tessera host")
+    machine = this_machine.ThisMachine("tessera host")
     try:
         with machine.command(folder, RunConfig(), console):
             machine._page._hand_over(["host", "--serve=1"])
@@ -112,7 +112,7 @@ def test_the_host_starts_the_asked_command_unless_a_signal_has_ended_her(finishe
     except KeyboardInterrupt:
         assert isinstance(end, type)
     assert (folder / LEAVE).exists() and started == [["host", "--serve=1"]] * (end in (None, KeyboardInterrupt))
-    with pytest.raises(ConfigError), club_system.ThisMachine("tessera host").command(folder, RunConfig(), console):
+    with pytest.raises(ConfigError), this_machine.ThisMachine("tessera host").command(folder, RunConfig(), console):
         raise ConfigError("Version 2 is still being trained.")
     assert started[1:] == [["host"]] * (end in (None, KeyboardInterrupt))
 

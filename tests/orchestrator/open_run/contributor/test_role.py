@@ -30,11 +30,11 @@ from orchestrator.open_run.contributor.account import own_account
 from orchestrator.open_run.contributor.display import Standing
 from orchestrator.open_run.contributor.door_queue import DoorQueue
 from orchestrator.open_run.contributor.role import MAX_FAILURES
+from orchestrator.open_run.contributor.system import ContributorMachine
 from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN, Waiting
 from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.last_join import last_join, remember_join
 from orchestrator.run.joining.role import RunEnded
-from tessera.process_system import ProcessSystem
 from tests.orchestrator.open_run.admission.test_service import client_of, config, line_of, opened, own_state  # noqa: F401
 
 FINISHED = RunEnded("finished")
@@ -44,7 +44,7 @@ class StartsAgainError(Exception):
     pass
 
 
-class Home(ProcessSystem):
+class Home(ContributorMachine):
     """`ends` are what its participants do, one after the other: a result, or a function that returns one."""
 
     is_restarted = False
@@ -235,7 +235,7 @@ def test_a_silent_page_does_not_keep_a_machine_from_the_door(monkeypatch):
         return SimpleNamespace(run_id="lab", state="finished")
 
     monkeypatch.setattr("orchestrator.open_run.public_page.health.read_summary", read_summary)
-    monkeypatch.setattr("orchestrator.run.joining.system.PAGE_ANSWER_S", 0.01)
+    monkeypatch.setattr("orchestrator.open_run.contributor.system.PAGE_ANSWER_S", 0.01)
     assert not Home().has_finished("https://lab.example/", "lab")
     answers.set()
 

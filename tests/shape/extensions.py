@@ -1,0 +1,16 @@
+"""Which folders are not the core. The test of imports and the runs without extensions both read this."""
+
+from collections.abc import Iterable
+
+EXTENSIONS = (
+    "orchestrator.club",
+    "orchestrator.inference",
+    "orchestrator.open_run",
+    "orchestrator.planning",
+)
+COMMANDS = "orchestrator.cli"
+
+
+def is_within(name: str, packages: Iterable[str]) -> bool:
+    """Whether a dotted name is one of these packages, or something in one."""
+    return any(f"{name}.".startswith(f"{package}.") for package in packages)
