@@ -21,7 +21,8 @@ starts nothing again. While the host gathers people, its port is the *lobby*, to
     duties.py            what every command does beside that: mail, log, keys and files
     short_visits.py      how a short command carries that mail
     succession.py        a member becomes the host; `host_config.py` gives her the club's settings
-    remembered.py        the settings and the ticket of the last command
+    this_machine.py      the real machine under the runner, with the member's page
+    *_hooks.py           how the core reaches all this; `driver_features.py` is what a member's driver adds
     backup.py            `tessera backup` and `tessera restore`
     tickets.py           the tickets that the host makes
 

@@ -37,7 +37,7 @@ from checkpoint.storage.free_space import free_bytes
 from checkpoint.storage.zip_entries import Entry, Listing, content, listing
 from orchestrator.artifacts.trustee.key_folder import KEY_FILE
 from orchestrator.club.folder.host_record import HOST_FILES, REVOKED, TICKETS
-from orchestrator.club.folder.stored_state import RESTORED
+from orchestrator.club.folder.stored_state import COMMAND, HOST_CONFIG, PAGE_JOBS, RESTORED
 from orchestrator.club.formats.notice import stored_notice
 from orchestrator.club.log.head import FILE as HEAD
 from orchestrator.club.log.voter_file import mark_restored
@@ -51,12 +51,6 @@ from orchestrator.telemetry.report_folders import REBUILT
 FORMAT = 1
 INDEX = "tessera-backup.json"
 
-# In a member's folder: the arguments with which she takes part, and the settings that a host has given.
-COMMAND = "command.json"
-HOST_CONFIG = "host.yaml"
-
-PAGE_JOBS = "page.jobs"
-"""What the commands of her page have printed, and a file that she is adding."""
 
 GRANTS = "grants"
 API_KEYS = "api-keys.json"

@@ -13,7 +13,7 @@ from rich.console import Console
 from actors.limits.allowance import LEAVE
 from actors.messaging.gossip_driver import read_saved
 from actors.participant.storage.state_dir import CORRECTIONS, HEARD
-from orchestrator.club.backup import HOST_CONFIG, remember_command
+from orchestrator.club.backup import remember_command
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import DECLARED, DEFAULT_NAME, Training, checked_person
@@ -30,6 +30,7 @@ from orchestrator.club.folder.settings import (
 from orchestrator.club.folder.start import FOLLOWING, RESTART_S, end_command, start_lines, take_over_folder
 from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import (
+    HOST_CONFIG,
     StoredState,
     keep_notice,
     mark_damaged,

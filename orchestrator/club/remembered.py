@@ -15,10 +15,10 @@ from pydantic import TypeAdapter
 
 from actors.participant.storage.state_dir import joined_folders
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.club.backup import COMMAND, HOST_CONFIG
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import FILE, HOST_FILES, is_stray
 from orchestrator.club.folder.lab_seats import free_seat
+from orchestrator.club.folder.stored_state import COMMAND, HOST_CONFIG
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import from_argument, from_mapping
 from orchestrator.config.run_config import ConfigError

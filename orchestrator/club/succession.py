@@ -17,12 +17,12 @@ from checkpoint.sealing import mailbox
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import checked_name
-from orchestrator.club.backup import COMMAND
 from orchestrator.club.duties import Duties
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.host_record import FILE, REVOKED, TICKETS, Training
 from orchestrator.club.folder.settings import asked_settings, is_in_recipe
 from orchestrator.club.folder.start import end_command
+from orchestrator.club.folder.stored_state import COMMAND
 from orchestrator.club.formats.charters import install_succession
 from orchestrator.club.guest import HOSTED
 from orchestrator.club.log.club_log import upgrade_sentence

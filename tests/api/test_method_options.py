@@ -9,7 +9,8 @@ from functools import reduce
 import pytest
 
 import tessera
-from orchestrator.club.backup import HOST_CONFIG, remember_command
+from orchestrator.club.backup import remember_command
+from orchestrator.club.folder.stored_state import HOST_CONFIG
 from orchestrator.club.remembered import _stored_settings
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import as_dict, as_yaml, config_hash, from_yaml, load

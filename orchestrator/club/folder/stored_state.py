@@ -38,6 +38,11 @@ GIVEN_UP = "given-up.notice"
 """The file in the host's folder with the number of the notice whose run has not begun, because a founder has gone."""
 RESTORED = "restored.lock"
 """Marks a folder that has come from a backup, until its machine has heard from another member."""
+# The arguments with which a member takes part, and the settings that a host has given.
+COMMAND = "command.json"
+HOST_CONFIG = "host.yaml"
+PAGE_JOBS = "page.jobs"
+"""What the commands of her page have printed, and a file that she is adding."""
 DAMAGED = "damaged.checkpoints"
 """A folder in the host's. It has a file for each checkpoint that a run could not load."""
 

@@ -22,7 +22,7 @@ from pydantic import BaseModel
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import is_locked
 from orchestrator.artifacts.export.text_stream import without_control_codes
-from orchestrator.club.backup import PAGE_JOBS
+from orchestrator.club.folder.stored_state import PAGE_JOBS
 from orchestrator.run.joining.background import PROGRAM, STARTED_AGAIN
 from orchestrator.run.participants.secret_arguments import conceal
 

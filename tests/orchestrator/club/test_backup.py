@@ -20,6 +20,7 @@ from orchestrator.artifacts.trustee.members import kept_here
 from orchestrator.club import backup
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.stored_state import HOST_CONFIG
 from orchestrator.club.host_config import remembered_for
 from orchestrator.club.log.voter_file import FILE as VOTES
 from orchestrator.club.member_page.conversations import Conversation, Conversations
@@ -56,7 +57,7 @@ def test_a_host_comes_back_on_another_machine_by_the_printed_command(under_way, 
     assert contents() == saved and command == ["tessera", "host"]
     paths = [tmp_path / "club.backup", *state_folder().rglob("*")]
     assert not any(stat.S_IMODE(one.stat().st_mode) & 0o077 for one in paths)
-    shutil.copy(remembered_for(None, []).folder / backup.HOST_CONFIG, "club.yaml")
+    shutil.copy(remembered_for(None, []).folder / HOST_CONFIG, "club.yaml")
     assert config_hash(under_way.start_host()) == started
 
 
