@@ -34,7 +34,7 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.cli.joining.contributor import contribute
 from orchestrator.cli.joining.join import How
-from orchestrator.club.remembered import remembered_join
+from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.console import PlainConsole

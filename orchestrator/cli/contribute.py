@@ -15,9 +15,9 @@ from rich.table import Table
 from rich.text import Text
 
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
+from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.folder.start import printable
 from orchestrator.club.member_page.corrections import Corrections
-from orchestrator.club.remembered import RememberedHost
 from orchestrator.club.versions.contributions import MAX_BYTES, Contribution, Contributions, State
 from orchestrator.club.versions.file_check import check_file, show_contribution
 from orchestrator.config.run_config import ConfigError

@@ -18,6 +18,7 @@ from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import DECLARED, DEFAULT_NAME, Training, checked_person
 from orchestrator.club.folder.lab_seats import seated
+from orchestrator.club.folder.remembered import remember_files
 from orchestrator.club.folder.settings import (
     asked_settings,
     changed_settings,
@@ -52,7 +53,6 @@ from orchestrator.club.log.club_log import upgrade_sentence
 from orchestrator.club.network.lobby import LOOK_S, heard_members, left_corrections
 from orchestrator.club.network.port import with_port
 from orchestrator.club.people.governance import Governance
-from orchestrator.club.remembered import remember_files
 from orchestrator.club.succession import known_addresses, with_inherited
 from orchestrator.club.system import SYSTEM, System
 from orchestrator.club.versions.contributions import accepted_codes

@@ -15,8 +15,8 @@ from actors.transport.connections.proxy import use_proxy
 from checkpoint.sealing.charter import Admission
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import DECLARED, DEFAULT_ID, FILE, Training, is_stray
+from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.folder.settings import DEFAULTS, asked_settings, first_settings, settings_hash
-from orchestrator.club.remembered import RememberedHost
 from orchestrator.club.succession import NEXT_OWNER, inherited_club, inherited_settings, recorded_cut
 from orchestrator.config.given import config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.inherited import as_written, differences, with_codec_name, without_outdated

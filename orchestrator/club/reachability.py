@@ -9,7 +9,7 @@ from actors.transport.connections.proxy import use_proxy
 from actors.transport.security.identity import Identity
 from actors.transport.wire.errors import IdentityError
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.remembered import remembered_proxy
+from orchestrator.club.folder.remembered import remembered_proxy
 from orchestrator.club.succession import known_addresses
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.doctor.finding import Finding, Level

@@ -11,13 +11,13 @@ from rich.console import Console
 from actors.interface.serve_config import SHARED_SERVE_SETTINGS, ServeConfig
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.host_record import FILE, Training
+from orchestrator.club.folder.remembered import OF_A_LAB
 from orchestrator.club.folder.stored_state import approve_last_hosted, standing_of
 from orchestrator.club.formats.notice import is_signed_by
 from orchestrator.club.guest import GuestCommand
 from orchestrator.club.host import HostCommand, HostOptions, replace_command
 from orchestrator.club.job_end import begin_guests_job, fetch_held_mail
 from orchestrator.club.log.head import stored_head
-from orchestrator.club.remembered import OF_A_LAB
 from orchestrator.club.succession import is_succeeded, own_ticket
 from orchestrator.club.switcher import with_switches
 from orchestrator.club.switching.cuts import approved_plan

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from actors.transport.connections.proxy import use_proxy
 from orchestrator.club.duties import Duties
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.remembered import remembered_proxy
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.network.asking import NETWORK, Network
 from orchestrator.club.network.relay_mail import exchange_at_relays
-from orchestrator.club.remembered import remembered_proxy
 from orchestrator.club.succession import known_addresses
 from orchestrator.run.local.join_lock import running_join
 

@@ -10,8 +10,8 @@ import pytest
 
 import tessera
 from orchestrator.club.backup import remember_command
+from orchestrator.club.folder.remembered import _stored_settings
 from orchestrator.club.folder.stored_state import HOST_CONFIG
-from orchestrator.club.remembered import _stored_settings
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import as_dict, as_yaml, config_hash, from_yaml, load
 from orchestrator.config.run_config import ConfigError

@@ -10,9 +10,9 @@ import pytest
 from orchestrator.artifacts.export.places import find_checkpoint
 from orchestrator.cli.joining.host import host_command
 from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.founding.joining import approve_founding
 from orchestrator.club.people.governance import Governance
-from orchestrator.club.remembered import RememberedHost
 from orchestrator.config.run_config import ConfigError
 from orchestrator.testing.trace import Violation
 from tests.integration.switching.cutting import Cutting

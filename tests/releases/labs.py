@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from actors.interface.spec import ParticipantSpec
+from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.guest import GuestCommand
 from orchestrator.club.host import HostCommand, HostOptions, training_of
 from orchestrator.club.host_config import host_config, remembered_for
 from orchestrator.club.log.head import current_notice
-from orchestrator.club.remembered import remembered_join
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.background import Waiting

@@ -75,7 +75,7 @@ def _join(options: argparse.Namespace, console: Console) -> int:
     if re.match("https?://", text, re.IGNORECASE) and not is_ticket(text):
         raise ConfigError("This is the address of a page. Open it, and paste the `tessera join` command that it shows.")
     if not text or joined_folders(text):
-        from orchestrator.club.remembered import hosting_labs_folder, remembered_join
+        from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
 
         if (folder := hosting_labs_folder(text)) is not None:
             from orchestrator.cli.joining.host import join_without_ticket, refuse_guests_flags

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from orchestrator.club.folder.remembered import SOURCES
 from orchestrator.club.folder.start import printable
 from orchestrator.club.formats.notice import Notice, write_founders
-from orchestrator.club.remembered import SOURCES
 from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sources import from_arguments

@@ -20,6 +20,7 @@ from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.club.backup import remember_command
 from orchestrator.club.folder.host_record import DECLARED, Training, checked_person, person_group
 from orchestrator.club.folder.lab_seats import chosen_degrees
+from orchestrator.club.folder.remembered import OF_A_LAB, remember_files
 from orchestrator.club.folder.settings import asked_settings, check_new_store, with_own_store
 from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import StoredState, keep_notice, mark_given_up, standing_of
@@ -43,7 +44,6 @@ from orchestrator.club.host_drafts import RunDrafter
 from orchestrator.club.life.goals import Refusal, first_goal
 from orchestrator.club.log.head import current_notice
 from orchestrator.club.network.port import relay_line
-from orchestrator.club.remembered import OF_A_LAB, remember_files
 from orchestrator.club.switching.cuts import has_cuts
 from orchestrator.club.system import SYSTEM, System
 from orchestrator.club.tickets import hosted_ticket

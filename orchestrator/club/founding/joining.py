@@ -18,6 +18,7 @@ from orchestrator.club.backup import remember_command, remember_settings
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import FILE, Training
 from orchestrator.club.folder.lab_seats import degrees_text
+from orchestrator.club.folder.remembered import OF_A_LAB, RememberedHost, remembered_guest
 from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import (
     approved_terms,
@@ -41,7 +42,6 @@ from orchestrator.club.founding.majorities import second_identity
 from orchestrator.club.founding.newcomers import Invitation
 from orchestrator.club.log.head import current_notice
 from orchestrator.club.people.governance import Question, ask
-from orchestrator.club.remembered import OF_A_LAB, RememberedHost, remembered_guest
 from orchestrator.club.succession import is_succeeded, own_ticket
 from orchestrator.club.switching.cut_text import cut_lines
 from orchestrator.club.switching.cuts import has_cuts

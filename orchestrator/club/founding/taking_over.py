@@ -13,13 +13,13 @@ from actors.transport.security.identity import Owner
 from orchestrator.club.backup import remember_settings
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import DECLARED, Training
+from orchestrator.club.folder.remembered import SOURCES, RememberedHost, remembered_guest
 from orchestrator.club.folder.settings import asked_settings
 from orchestrator.club.founding.declarations import own_declaration
 from orchestrator.club.founding.hosting import stored_declaration
 from orchestrator.club.host import HostOptions
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.people.governance import Governance, request_lines
-from orchestrator.club.remembered import SOURCES, RememberedHost, remembered_guest
 from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.club.succession import NEXT_OWNER, is_succeeded, make_host, only_take_over
 from orchestrator.club.system import System

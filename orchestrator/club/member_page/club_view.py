@@ -12,12 +12,12 @@ from typing import Any
 from actors.interface.status import MeshStatus, RunPhase
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.folder.stored_state import RESTORED
 from orchestrator.club.formats.charters import trustee_name
 from orchestrator.club.formats.versions import DraftedRun, Version, VersionState, is_worse, version_of
 from orchestrator.club.member_page.activity import Activity, Training, activity_of, has_met, present_in
 from orchestrator.club.people.governance import Governance
-from orchestrator.club.remembered import RememberedHost
 from orchestrator.club.versions.contributions import Contribution, Contributions, State, accepted_files
 from orchestrator.club.versions.version_sources import CHOSEN
 from orchestrator.data.config import DataConfig

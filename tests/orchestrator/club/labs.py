@@ -6,10 +6,10 @@ import io
 import re
 
 from orchestrator.cli.main import main
+from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.guest import GuestCommand
 from orchestrator.club.log.head import current_notice
-from orchestrator.club.remembered import remembered_join
 from orchestrator.club.system import System
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.background import Waiting

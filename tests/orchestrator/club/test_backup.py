@@ -20,11 +20,11 @@ from orchestrator.artifacts.trustee.members import kept_here
 from orchestrator.club import backup
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.folder.stored_state import HOST_CONFIG
 from orchestrator.club.host_config import remembered_for
 from orchestrator.club.log.voter_file import FILE as VOTES
 from orchestrator.club.member_page.conversations import Conversation, Conversations
-from orchestrator.club.remembered import remembered_join
 from orchestrator.config.loading import config_hash
 from tests.orchestrator.club.homes import Homes
 from tests.releases.clubs import site_folder, unpack_club

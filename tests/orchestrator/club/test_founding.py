@@ -12,9 +12,9 @@ import pytest
 
 from actors.participant.storage.state_dir import NOTICE
 from actors.shards.memory_fit import FreeMemory
+from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.founding.declarations import Declaration, read_mailed
-from orchestrator.club.remembered import remembered_join
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.run.joining import slurm_seats

@@ -16,7 +16,7 @@ from orchestrator.cli.joining.host import host_command, join_without_ticket
 from orchestrator.club import runner
 from orchestrator.club.backup import restore_backup
 from orchestrator.club.folder.lab_seats import idle_before_run
-from orchestrator.club.remembered import hosting_labs_folder, remembered_join
+from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
 from orchestrator.run.participants.tickets import Ticket
