@@ -105,7 +105,7 @@ from orchestrator.run.participants.report import (
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.run.site_ending import EXIT_CODES, SiteEnding, hand_over_lines, stop_reason
+from orchestrator.run.site_ending import SiteEnding, hand_over_lines, stop_reason
 from orchestrator.run.slurm.cluster import SlurmCluster
 from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.ledger.genesis import Genesis

@@ -24,7 +24,7 @@ from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store
-from orchestrator.run.ending.errors import RunFailedError
+from orchestrator.run.ending.errors import EXIT_CODES, RunFailedError
 from orchestrator.run.monitoring.commit_order import CommitOrder
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.invitations import first_participants
@@ -53,7 +53,6 @@ END_GRACE_S = 10.0
 SAVE_GRACE_S = 300.0
 """The same when the run stops, since others may still write a last checkpoint."""
 ENDED = (RunPhase.FINISHED, RunPhase.STOPPED)
-EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 
 
 def run(config: RunConfig, command_line: str, console: Console, watch: Watch, seed: int, sites: object = ()) -> int:
