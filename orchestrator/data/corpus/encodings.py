@@ -120,6 +120,7 @@ def not_text(path: str) -> DataError:
     """Return the error for a file that `is_binary`."""
     return DataError(
         f"{path} is not text, nor a known format; leave it out of data.source, for example with a pattern such as "
-        "DIR/*.txt. If it is UTF-16 without a byte order mark, set data.encoding=utf-16-le or utf-16-be. If it has "
-        "token ids, decompress it and set data.id_type."
+        "DIR/*.txt. If it is compressed, do so only once, and end its name with .gz, .bz2, .xz or .zst. If it is "
+        "UTF-16 without a byte order mark, set data.encoding=utf-16-le or utf-16-be. If it has token ids, decompress "
+        "it and set data.id_type."
     )

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import bz2
-import gzip
-import importlib
-import lzma
 import re
-import sys
 import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, BinaryIO, cast
+from typing import BinaryIO, cast
 
 from orchestrator.data.corpus import records, warc
 from orchestrator.data.corpus.conversations import Document
@@ -36,7 +31,7 @@ from orchestrator.data.corpus.selection import OWN, OWN_BEGINNING
 from orchestrator.data.corpus.streams import seekable, split_beginning
 from orchestrator.data.corpus.tables import begins_like_table, table_documents
 from orchestrator.data.corpus.text import read_utf8_text
-from orchestrator.data.corpus.unpacking import Unpacking, check_growth
+from orchestrator.data.corpus.unpacking import DECOMPRESSORS, check_growth, decompressed
 from orchestrator.data.documents import pdf, word
 from orchestrator.data.errors import BadDocumentError, DataError
 from orchestrator.data.notes import Topic
@@ -50,35 +45,27 @@ _SAYS_NOTHING = re.compile(r"[^.]*|.*\.(txt|text|dat|data|raw|train|out|\d+)", r
 """Names of files that may have any content."""
 _DOCUMENT = re.compile(r".*\.(pdf|docx?|rtf|odt|pages|epub|pptx?)(\.(gz|bz2|xz|zstd?))*", re.DOTALL | re.IGNORECASE)
 """Names of files that are one document. If such a file cannot be read, the others still are."""
-_PDF_HEADER_BYTES = 1024
-"""Programs that show a PDF look for its mark in that many bytes."""
+_ENDING = re.compile(r"\.\w+(?=\Z|\?[\w.-]+=)")
+"""The ending of a name, which the query of a signed URL may follow."""
 
 
 @dataclass(frozen=True)
 class Format:
-    """A file format. One of `unpack`, `read` and `advice` is set."""
+    """A file format. Either `read` or `advice` is set."""
 
     name: str
     endings: tuple[str, ...]
-    beginning: re.Pattern[bytes] | None = None
-    """The bytes with which every file of the format begins; None for formats without such a mark."""
-    unpack: Callable[[BinaryIO], Any] | None = None
-    """Returns the decompressed stream. Raises ImportError without the format's package."""
+    mark: re.Pattern[bytes] | None = None
+    """The first bytes by which a file without a known ending is recognised. A format needs them if it is read, or if
+    its files could pass for text."""
     read: Callable[[BinaryIO, str, str, Reading], Iterator[Document]] | None = None
-    """Yields the documents of a stream, given `data.field` and the path. A format without a `beginning` gets UTF-8."""
+    """Yields the documents of a stream, given `data.field` and the path. A format without a `mark` gets UTF-8."""
     advice: str = ""
     """What to do with a file that is not read."""
 
 
 def _begins(pattern: bytes) -> re.Pattern[bytes]:
     return re.compile(pattern, re.DOTALL)
-
-
-def _open_zstandard(stream: BinaryIO) -> Any:
-    """Accept the windows of `zstd --long=31`, in which Reddit's dumps come. The library's own limit is 128 MiB."""
-    zstd = importlib.import_module(_ZSTANDARD)
-    window = zstd.DecompressionParameter.window_log_max
-    return zstd.ZstdFile(stream, options={window: window.bounds()[1]})
 
 
 def _read_export(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
@@ -110,8 +97,6 @@ def check_archive(file: BinaryIO, path: str) -> None:
     raise _unreadable(Format(ARCHIVE.name, (), advice=_UNPACK), path)
 
 
-_ZSTANDARD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
-_ZSTANDARD_FRAME = _begins(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 _UNPACK = "unpack it and name its folder in data.source"
 _DECOMPRESS = "decompress it, or compress it with gzip or zstd"
 _AS_ROWS = "save its records as Parquet or JSON Lines"
@@ -142,38 +127,34 @@ WIKI = Format(
     "its markup",
 )
 FORMATS = (
-    Format("gzip", (".gz",), _begins(rb"\x1f\x8b"), unpack=gzip.open),
-    Format("bzip2", (".bz2",), _begins(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)"), unpack=bz2.open),
-    Format("xz", (".xz",), _begins(rb"\xfd7zXZ\0"), unpack=lzma.open),
-    Format("Zstandard", (".zst", ".zstd"), _ZSTANDARD_FRAME, unpack=_open_zstandard),
     JSON,
     TABLE,
     PARQUET,
     Format("a tar archive", (".tar", ".tgz", ".tbz2", ".txz"), _begins(rb".{257}ustar"), advice=_UNPACK),
     ARCHIVE,
-    Format("a 7z archive", (".7z",), _begins(rb"7z\xbc\xaf\x27\x1c"), advice=_UNPACK),
-    Format("a rar archive", (".rar",), _begins(rb"Rar!\x1a\x07"), advice=_UNPACK),
+    Format("a 7z archive", (".7z",), advice=_UNPACK),
+    Format("a rar archive", (".rar",), advice=_UNPACK),
     WORD,
-    Format("an office document", (".pptx", ".odt", ".epub", ".pages"), _ZIP, advice=_EXPORT),
-    Format("a spreadsheet", (".xlsx", ".xlsm", ".ods", ".numbers"), _ZIP, advice="export it as CSV in UTF-8"),
-    Format("an old office file", (".xls", ".ppt"), _OLD_OFFICE, advice="export it as text or CSV"),
+    Format("an office document", (".pptx", ".odt", ".epub", ".pages"), advice=_EXPORT),
+    Format("a spreadsheet", (".xlsx", ".xlsm", ".ods", ".numbers"), advice="export it as CSV in UTF-8"),
+    Format("an old office file", (".xls", ".ppt"), advice="export it as text or CSV"),
     Format("rich text", (".rtf",), _begins(rb"\{\\rtf1"), advice=_EXPORT),
     PDF,
-    Format("compressed with lz4", (".lz4",), _begins(rb"\x04\x22\x4d\x18"), advice=_DECOMPRESS),
-    Format("compressed with compress", (".z",), _begins(rb"\x1f\x9d"), advice=_DECOMPRESS),
+    Format("compressed with lz4", (".lz4",), advice=_DECOMPRESS),
+    Format("compressed with compress", (".z",), advice=_DECOMPRESS),
     Format("compressed with brotli", (".br",), advice=_DECOMPRESS),
     WARC,
     WIKI,
     Format("an Avro file", (".avro",), _begins(rb"Obj\x01"), advice=_AS_ROWS),
     Format("a container of records", (".tfrecord", ".tfrecords", ".array_record", ".mds", ".orc"), advice=_AS_ROWS),
-    Format("a NumPy archive", (".npz",), _ZIP, advice="save its token ids with numpy.save"),
+    Format("a NumPy archive", (".npz",), advice="save its token ids with numpy.save"),
     Format("a NumPy array", (), _begins(rb"\x93NUMPY"), advice=_AS_IDS),
     Format("an Arrow file", (".arrow", ".feather"), _begins(rb"ARROW1"), advice="save its table as Parquet"),
 )  # fmt: skip
 _CHOSEN = {"text": TEXT, "json": JSON, "csv": TABLE}
 """The formats, by `data.format`."""
 _BY_ENDING = {ending: each for each in FORMATS for ending in each.endings}
-_MARKED = [(each, each.beginning) for each in FORMATS if each.beginning is not None]
+_MARKED = [(each, each.mark) for each in FORMATS if each.mark is not None]
 _ANY_MARK = _begins(b"|".join(beginning.pattern for _, beginning in _MARKED))
 
 
@@ -182,28 +163,21 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
     reading = reading or Reading()
     file = path.rpartition("/")[2]
     name = file.lower()
-    unpacking = Unpacking(path, _error_kind(path))
     raw = stream
-    while True:
-        beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
-        if not beginning:
-            reading.notes.add(Topic.LEFT, "empty", file)
-            return
-        found = _recognise(beginning, path, name)
-        if found.unpack is None:
-            break
-        name = next((name.removesuffix(ending) for ending in found.endings if name.endswith(ending)), name)
-        try:
-            raw = stream = unpacking.unpacked(stream, found.unpack)
-        except ImportError as error:
-            raise DataError(
-                f"{path} is compressed with {found.name}, which needs the package `{_ZSTANDARD}`: pip install "
-                f"{_ZSTANDARD}."
-            ) from error
+    beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
+    check_pointer(beginning, path)
+    if beginning and (ending := _ending(name)) in DECOMPRESSORS:
+        name = "".join(name.rsplit(ending, 1))
+        raw = decompressed(stream, ending, path, _error_kind(path))
+        beginning, stream = split_beginning(raw, _BEGINNING_BYTES)
+    if not beginning:
+        reading.notes.add(Topic.LEFT, "empty", file)
+        return
+    found = _recognise(beginning, path, name)
     is_excerpt = found is WIKI and ".xml" not in name  # enwik8 and enwik9 are meant to be learned with their markup
     if is_excerpt or (found in (WARC, WIKI) and reading.format == "text"):
         found = TEXT
-    if found.read is not None and found.beginning is None:
+    if found.read is not None and found.mark is None:
         beginning, stream = split_beginning(as_utf8(stream, path, reading.encoding), _BEGINNING_BYTES)
         if found is TEXT and OWN_BEGINNING.match(beginning):
             reading.notes.add(Topic.LEFT, OWN, file)
@@ -244,6 +218,7 @@ def divisible_format(file: BinaryIO, field: str, path: str, reading: Reading) ->
     """Return PARQUET or JSON if `read_file` would read rows that can also be read by ranges. Raises DataError."""
     name = path.rpartition("/")[2].lower()
     beginning = file.read(_BEGINNING_BYTES)
+    check_pointer(beginning, path)
     found = _recognise(beginning, path, name)
     if found is PARQUET:
         return found
@@ -260,7 +235,9 @@ def is_its_document(content: bytes, field: str, path: str, reading: Reading) -> 
 
     This is several times faster, which counts in a corpus of a million files.
     """
-    if not content[:1].isalnum() or reading.encoding or reading.format != "auto" or _named(path.lower()) is not None:
+    if not content[:1].isalnum() or reading.encoding or reading.format != "auto":
+        return False
+    if _named(path.lower()) is not None or _ending(path.lower()) in DECOMPRESSORS:
         return False
     if _ANY_MARK.match(content) or _POINTER.match(content) or OWN_BEGINNING.match(content):
         return False
@@ -314,27 +291,29 @@ def check_pointer(beginning: bytes, place: str) -> None:
 
 
 def _recognise(beginning: bytes, path: str, name: str) -> Format:
-    """Return the format by the content, or else by the name. Raises DataError when the name is wrong."""
-    check_pointer(beginning, path)
+    """Return the format by the ending of the name, or else by the first bytes. Raises BadDocumentError."""
     named = _named(name)
     if (named is WORD or name.endswith(".doc")) and _OLD_OFFICE.match(beginning):
         raise BadDocumentError(
             f"{path} is encrypted, or in Word's old format; save a copy as .docx without a password."
         )
-    if _ANY_MARK.match(beginning):
-        fitting = [each for each, mark in _MARKED if mark.match(beginning)]
-        return named if named in fitting else fitting[0]
-    if named is PDF and b"%PDF-" in beginning[:_PDF_HEADER_BYTES]:
-        return PDF
-    if named is not None and named.beginning is not None:
+    if named is None:
+        return next((each for each, mark in _MARKED if mark.match(beginning)), TEXT)
+    # A failed download often leaves a web page under the file's name. A PDF may have a few bytes before its mark.
+    if named.read and named.mark and not named.mark.search(beginning[:1024]):
         raise _error_kind(path)(
             f"{path} cannot be read as {named.name}, which its name says; check its name and the file itself."
         )
-    return named or TEXT
+    return named
 
 
 def _named(name: str) -> Format | None:
-    return _BY_ENDING.get(name[name.rfind(".") :])
+    return _BY_ENDING.get(_ending(name))
+
+
+def _ending(name: str) -> str:
+    found = _ENDING.search(name)
+    return found[0] if found else ""
 
 
 def _unreadable(found: Format, path: str) -> DataError:

@@ -35,7 +35,7 @@ from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-_FORMAT = "10"
+_FORMAT = "11"
 """Format version of the cache. Increase it when the same corpus gives other ids or another record."""
 
 

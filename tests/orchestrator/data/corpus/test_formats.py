@@ -9,6 +9,7 @@ import io
 import json
 import lzma
 import random
+import re
 import sys
 import tarfile
 import zipfile
@@ -22,6 +23,7 @@ import pytest
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.corpus.formats import ARCHIVE, FORMATS
+from orchestrator.data.corpus.unpacking import DECOMPRESSORS
 from orchestrator.data.errors import DataError
 
 ROWS = b'{"text": "one"}\n{"text": "two"}\n'
@@ -61,17 +63,27 @@ def zipped() -> bytes:
 
 
 @pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, lzma.compress])
-@pytest.mark.parametrize("name", ["rows.jsonl{}", "ROWS.JSONL{}", "rows.json"])
-def test_compressed_rows_are_read_whatever_the_case_or_ending_of_the_name(tmp_path: Path, pack: Any, name: str) -> None:
+@pytest.mark.parametrize("name", ["rows.jsonl{}", "ROWS.JSONL{}", "rows.json{}?signature=a.b"])
+def test_compressed_rows_are_read_whatever_the_case_of_the_name_and_its_query(
+    tmp_path: Path, pack: Any, name: str
+) -> None:
     ending = {gzip.compress: ".gz", bz2.compress: ".bz2", lzma.compress: ".xz"}[pack]
     for each in (name.format(ending), name.format(ending.upper())):
         (tmp_path / each).write_bytes(pack(ROWS))
         assert documents(tmp_path / each) == [b"one", b"two"]
 
 
-def test_a_file_compressed_twice_is_read(tmp_path: Path) -> None:
-    (tmp_path / "rows.jsonl.gz.xz").write_bytes(lzma.compress(gzip.compress(ROWS)))
-    assert documents(tmp_path / "rows.jsonl.gz.xz") == [b"one", b"two"]
+@pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, lzma.compress])
+@pytest.mark.parametrize("name", ["rows.json", "rows.csv", "rows.txt", "rows"])
+def test_a_compression_that_the_name_does_not_say_is_asked_for(tmp_path: Path, pack: Any, name: str) -> None:
+    assert "end its name with .gz" in refusal(tmp_path / name, pack(ROWS))
+    assert "do so only once" in refusal(tmp_path / f"{name}.gz.xz", lzma.compress(pack(ROWS)))
+
+
+def test_the_query_of_a_signed_address_does_not_hide_a_table(tmp_path: Path) -> None:
+    path = tmp_path / "rows.csv?signature=ab"
+    path.write_text("text\none\n")
+    assert documents(path) == [b"one"]
 
 
 @pytest.mark.parametrize(
@@ -152,14 +164,14 @@ def test_a_wrong_element_of_an_array_is_named(tmp_path: Path, content: bytes, sa
         ("a.tar.gz", tar("w:gz"), "is a tar archive: unpack it"),
         ("A.TGZ", tar("w:gz"), "is a tar archive: unpack it"),
         ("a.gz", tar("w:gz"), "is a tar archive: unpack it"),
-        ("a.txt", tar("w:xz"), "is a tar archive: unpack it"),
+        ("a.txt.xz", tar("w:xz"), "is a tar archive: unpack it"),
         ("a.zip", zipped(), "is a zip archive: unpack it"),
         ("a.txt", zipped(), "is a zip archive: unpack it"),
         ("a.odt", zipped(), "is an office document: save its text as a text file, or leave it out."),
         ("a.lz4", b"\x04\x22\x4d\x18rest", "is compressed with lz4: decompress it"),
-        ("a.txt", b"\x04\x22\x4d\x18rest", "is compressed with lz4: decompress it"),
+        ("a.txt", b"\x04\x22\x4d\x18rest", "is not text, nor a known format"),
         ("a.parquet", b"plain text", "cannot be read as Parquet, which its name says; check its name"),
-        ("a.txt.bz2", gzip.compress(b"x")[4:], "cannot be read as bzip2, which its name says"),
+        ("a.txt.bz2", gzip.compress(b"x")[4:], "cannot be read (OSError: Invalid data stream); check its name"),
     ],
     ids=lambda value: value if isinstance(value, str) else "bytes",  # an archive contains the time
 )
@@ -186,8 +198,7 @@ def test_a_missing_package_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     for package in ("backports", "backports.zstd", "compression.zstd", "pyarrow", "pyarrow.parquet"):
         monkeypatch.setitem(sys.modules, package, None)
     assert refusal(tmp_path / "a.parquet", b"PAR1...").endswith("needs the package `pyarrow`: pip install pyarrow.")
-    for name in ("a.jsonl.zst", "a.txt"):
-        assert "is compressed with Zstandard, which needs the package `" in refusal(tmp_path / name, ZSTANDARD)
+    assert re.match(r"needs another package: .*\.zstd", refusal(tmp_path / "a.jsonl.zst", ZSTANDARD))
 
 
 class Table:
@@ -240,14 +251,14 @@ def test_zstandard_is_read_to_the_last_frame(tmp_path: Path, monkeypatch: pytest
     else:
         library = __import__(name, fromlist=["compress"])
         content = b"".join(library.compress(frame) for frame in frames)
-    for each in ("rows.jsonl.zst", "rows.jsonl", "ROWS.JSONL.ZSTD"):
+    for each in ("rows.jsonl.zst", "ROWS.JSONL.ZSTD"):
         (tmp_path / each).write_bytes(content)
         assert documents(tmp_path / each) == [b"one", b"two"]
 
 
 def test_empty_files_of_any_format_have_no_documents(tmp_path: Path) -> None:
     readable = [format.endings[0] for format in FORMATS if not format.advice and format is not ARCHIVE]
-    for ending in (".txt", *readable):
+    for ending in (".txt", *readable, *DECOMPRESSORS):
         (tmp_path / f"a{ending}").write_bytes(b"")
     (tmp_path / "b.txt").write_text("text")
     assert documents(tmp_path / "*") == [b"text"]
@@ -257,4 +268,4 @@ def test_every_format_says_how_it_is_read_or_what_to_do() -> None:
     endings = [ending for format in FORMATS for ending in format.endings]
     assert len(endings) == len(set(endings))
     for format in FORMATS:
-        assert sum(map(bool, (format.unpack, format.read, format.advice))) == 1, format.name
+        assert sum(map(bool, (format.read, format.advice))) == 1, format.name

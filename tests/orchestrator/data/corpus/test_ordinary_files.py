@@ -240,9 +240,9 @@ def test_rows_and_compressed_files_have_limits(read, monkeypatch):
         assert "begins a row of more than 64 MiB" in refusal(read, name, content)
     assert read("a.json", json.dumps({"data": ROWS * 100})) == TWO * 100
     assert "a conversation above the limit" in refusal(read, "a.csv", f"prompt,completion\na,{'b' * 600}")
-    for pack in (gzip.compress, lambda content: lzma.compress(gzip.compress(content))):
-        assert "200 times its size, which is the limit" in refusal(read, "a.jsonl", pack(b"\n" * 2**22))
-    assert read("a.txt", gzip.compress(b"a" * 2**19)) == ["a" * 2**19]
+    for name, pack in (("a.jsonl.gz", gzip.compress), ("a.jsonl.xz", lzma.compress)):
+        assert "200 times its size, which is the limit" in refusal(read, name, pack(b"\n" * 2**22))
+    assert read("a.txt.gz", gzip.compress(b"a" * 2**19)) == ["a" * 2**19]
 
 
 @settings(deadline=None)
