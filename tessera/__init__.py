@@ -6,12 +6,25 @@
     result = tessera.simulate(config, callbacks=[lambda step: print(step.loss)])
     tessera.export(result.checkpoint, "my-model")
 
-Importing this package imports neither torch nor Ray, and no call does: each one works in a child process.
-Only those of `tessera.testing` work in the calling one.
+Importing this package imports neither torch nor Ray, and most calls work in a child process.
+Only `load_model` and those of `tessera.testing` work in the calling one, and import torch.
 """
 
 from tessera import testing
-from tessera.api import backup, export, generate, host, load_config, plan, reference, restore, simulate, train, versions
+from tessera.api import (
+    backup,
+    export,
+    generate,
+    host,
+    load_config,
+    load_model,
+    plan,
+    reference,
+    restore,
+    simulate,
+    train,
+    versions,
+)
 from tessera.callbacks import Callback, Event, Result, Step, StopRun
 from tessera.errors import CheckpointError, ConfigError, RunError, TesseraError
 from tessera.registry import register
@@ -31,6 +44,7 @@ __all__ = [
     "generate",
     "host",
     "load_config",
+    "load_model",
     "plan",
     "reference",
     "register",

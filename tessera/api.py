@@ -1,4 +1,4 @@
-"""The functions of the API. Each one hands its work to a child process; see `child_process.py`."""
+"""The functions of the API. All but `load_model` hand their work to a child process; see `child_process.py`."""
 
 from __future__ import annotations
 
@@ -7,15 +7,18 @@ import dataclasses
 import json
 import os
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from tessera.callbacks import Callback, CallbackList, Result, Step
 from tessera.child_process import call
-from tessera.errors import ConfigError, StartAgainError
+from tessera.errors import CheckpointError, ConfigError, StartAgainError
 
 if TYPE_CHECKING:
+    from orchestrator.artifacts.export.generation import TextModel
     from orchestrator.config.run_config import RunConfig
 
 Place: TypeAlias = "str | os.PathLike[str]"
@@ -170,6 +173,30 @@ def generate(
     sampling = {name: value for name, value in (("temperature", temperature), ("seed", seed)) if value is not None}
     options = {"prompt": prompt, "max_tokens": max_tokens, "sampling": sampling}
     return str(call("generate", _model(checkpoint, commit, base) | options))
+
+
+def load_model(
+    checkpoint: Place | Result | None,
+    *,
+    commit: int | None = None,
+    base: Place = "",
+    device: str = "cpu",
+    dtype: Literal["fp32", "bf16"] = "fp32",
+) -> TextModel:
+    """Load a whole model into this process, where its method `stream` yields text piece by piece.
+
+    This imports torch. `device` is torch's name, such as `cuda`. See `export` for the other arguments.
+    A warning says so if another checkpoint than the newest is loaded. Raises CheckpointError.
+    """
+    from orchestrator.artifacts.export import generation
+    from orchestrator.artifacts.export.saved_model import with_saved_model
+
+    source = _model(checkpoint, commit, base)
+    load = partial(generation.load_model, device=device, dtype=dtype)
+    try:
+        return with_saved_model(source["place"], commit, source["base"], load, warnings.warn)
+    except (ValueError, OSError) as error:
+        raise CheckpointError(str(error)) from error
 
 
 def _run(

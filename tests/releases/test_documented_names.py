@@ -22,6 +22,7 @@ CALLS = {
         "name= expect= port= address= relay= callbacks= progress= continues= from_version= serve_version= abandon=",
     ),
     "tessera:load_config": ("config= overrides=", ""),
+    "tessera:load_model": ("checkpoint", "commit= base= device= dtype="),
     "tessera:plan": ("config= overrides=", "participants= tokens= trial="),
     "tessera:reference": ("config= overrides=", "callbacks= progress="),
     "tessera:register": ("kind name part=", ""),
@@ -39,7 +40,6 @@ CALLS = {
     "tessera.nn:LlamaBlock": ("model", ""),
     "tessera.nn:ModelConfig": ("", "hidden_size= intermediate_size= norm_eps= vocab_size="),
     "tessera.nn:RMSNorm": ("hidden_size eps", ""),
-    "orchestrator.artifacts.export.generation:load_model": ("source", ""),
     "orchestrator.artifacts.export.generation:TextModel.stream": ("self prompt", "max_tokens="),
 }
 FIELDS = {
