@@ -144,7 +144,6 @@ class ServingDriver:
             version(held.commit),
             held.applying is not None or held.loading or held.restoring,
             context.finished or self._parts.log.ended_at is not None,
-            context.decision.level,
             tuple(one.version for one in others if one.is_loaded),
             frozenset(peer for peer in context.decision.spares if context.is_holder(peer)),
         )

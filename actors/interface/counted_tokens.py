@@ -21,7 +21,6 @@ from sharding.plan.pairs import PairPlan, PassId
 from sharding.train_config import TrainConfig
 
 Array = npt.NDArray[Any]
-TRIMMING_LEVEL = 11
 TRIMMED_TO = 8
 """A trimmed microbatch has a multiple of this many tokens, which kernels and the planes of codecs prefer."""
 DISTILLED_WEIGHT = 2.0

@@ -256,10 +256,8 @@ class MeshStatus:
     """Names of those that are connected and wait for a stage."""
     checkpoint: tuple[int, int] | None = None
     """Timeline and commit of the newest checkpoint that a decision names."""
-    level: int = 0
-    """The decided level of the protocol; 0 before the run has begun."""
-    member_levels: dict[str, int | None] = field(default_factory=dict)
-    """Name -> the newest level of that member's release; None while it is away."""
+    has_begun: bool = False
+    """Whether the participant knows a decision of the run."""
     convicted_peers: tuple[str, ...] = ()
     """The peer ids of `convicted`, in the same order."""
     step_id: int = 0

@@ -126,8 +126,8 @@ class PeerLinks:
         record = self._gossip.core.records.get(peer_id)
         name = peer.name if peer is not None else ""
         ticket = record.ticket if record is not None else ""
-        capacity, group, level = (record.capacity, record.group, record.level) if record is not None else (0, "", 0)
-        return events.PeerUp(peer_id, name, ticket, peer_id in self._presumed, capacity, group, level)
+        capacity, group = (record.capacity, record.group) if record is not None else (0, "")
+        return events.PeerUp(peer_id, name, ticket, peer_id in self._presumed, capacity, group)
 
     def _refresh(self) -> None:
         """Keep links to all participants in the view that serve a stage or wait for one."""

@@ -16,7 +16,7 @@ from actors.interface.errors import StoreUnusableError
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
-from actors.participant.manifest_header import HEADER_LEVEL, ManifestHeader, split_header
+from actors.participant.manifest_header import ManifestHeader, split_header
 from actors.participant.node_keeping import NodeKeeping
 from actors.participant.sealed_store import SealedStore
 from actors.participant.stored_proofs import last_before_gap
@@ -29,14 +29,14 @@ from actors.steps.consensus.holdings import holdings_of
 from actors.steps.core import effects, events
 from actors.steps.core.best_rules import best_in_manifest
 from actors.steps.core.named_manifests import known_manifests
-from actors.steps.core.usual_loss import LOSSES_LEVEL, losses_in_manifest
+from actors.steps.core.usual_loss import losses_in_manifest
 from actors.steps.protocol import StepProtocol
 from checkpoint.catalog import CheckpointState, inspect
 from checkpoint.commit import commit
 from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.holdings import Holding
-from checkpoint.format.manifest import CHANGES, LEVEL, LOSSES, MIX_START, OPEN, VERSION, Manifest
+from checkpoint.format.manifest import CHANGES, LOSSES, MIX_START, OPEN, VERSION, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
@@ -168,7 +168,7 @@ class RunCheckpoints:
     def with_header(self, event: events.StageFinalized) -> events.StageFinalized:
         """Return the event for the protocol. In a club, the receipt of stage 0 carries the header of the manifest."""
         context = self.protocol.context
-        if not self.spec.checkpoint.keepers or context.me.stage != 0 or context.decision.level < HEADER_LEVEL:
+        if not self.spec.checkpoint.keepers or context.me.stage != 0:
             return event
         header = ManifestHeader.of(self.spec, self._protocol_state(event.commit), time.time())
         return replace(event, receipt=header.attached_to(event.receipt))
@@ -233,10 +233,8 @@ class RunCheckpoints:
             state["loss"] = loss
         if (best := best_in_manifest(context, commit_number)) is not None:
             state[BEST] = best.to_json()
-        if context.decision.level >= LOSSES_LEVEL:
-            state[LEVEL] = context.decision.level
-            if self.spec.train.max_spike_rollbacks:
-                state[LOSSES] = losses_in_manifest(context, commit_number)
+        if self.spec.train.max_spike_rollbacks:
+            state[LOSSES] = losses_in_manifest(context, commit_number)
         return state
 
     def _has_rival(self, timeline: int, commit: int, digest: bytes) -> bool:

@@ -17,8 +17,6 @@ from checkpoint.format.manifest import MAX_CONFIG_CHARACTERS
 from checkpoint.format.strict_json import Fields, JsonObject
 
 HEADER = "header"
-HEADER_LEVEL = 12
-"""Members below this protocol level refuse a receipt with a field that they do not know."""
 
 
 @dataclass(frozen=True)

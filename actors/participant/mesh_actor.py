@@ -24,7 +24,6 @@ from actors.shards.blocked_signals import unblock_signals
 from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.steps.consensus.change_order import ChangeOrder
-from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.pardon import Pardon
 from actors.steps.durability.last_save import longest_stop_s
 from sharding.zero.heap import keep_heap
@@ -227,10 +226,6 @@ class MeshActor:
     def change_settings(self, order: ChangeOrder) -> None:
         """Give the voters a change of settings that the run's owner has signed."""
         self._call(lambda: self._process.change_settings(order))
-
-    def raise_level(self, order: LevelOrder) -> None:
-        """Send the voters the owner's signed permission to raise the run's protocol version."""
-        self._call(lambda: self._process.raise_level(order))
 
     def remove_voters(self, view_number: int, voters: dict[str, int], signature: str) -> None:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""

@@ -57,7 +57,6 @@ from actors.shards.shared_tensors import SharedTensors
 from actors.shards.trace_files import TraceFiles
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.contributors import MachineName
-from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.pardon import Pardon
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address
@@ -561,10 +560,6 @@ class ParticipantProcess:
     def change_settings(self, order: ChangeOrder) -> None:
         """Give the voters a change of settings that the run's owner has signed."""
         _opened(self._runtime).change_settings(order)
-
-    def raise_level(self, order: LevelOrder) -> None:
-        """Give the voters an order that the run's owner has signed."""
-        _opened(self._runtime).raise_level(order)
 
     def remove_voters(self, view_number: int, voters: dict[str, int], signature: str) -> None:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""

@@ -61,11 +61,9 @@ from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failu
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.contributors import MachineName, is_contributor_ticket
-from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import (
     ChangeSettings,
     GrantPardon,
-    RaiseLevel,
     RemoveVoters,
     removal_text,
 )
@@ -75,7 +73,6 @@ from actors.steps.core.store_access import has_store
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.messages import TransferKind, transfer_kind
 from actors.transport.connections.messages import SOFTWARE
-from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.admissions import Admissions
 
 log = logging.getLogger("tessera.participant")
@@ -140,7 +137,6 @@ class ParticipantRuntime:
             process then has to restart. None: such errors are only raised.
         capacity: the `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any.
         device: the same for participants that share their processors; empty if it shares none.
-        newest_level: the newest protocol level of this release. Simulations mix several.
     """
 
     def __init__(
@@ -156,7 +152,6 @@ class ParticipantRuntime:
         broken: Callable[[StateInDoubt], None] | None = None,
         capacity: int = 0,
         device: str = "",
-        newest_level: int = NEWEST_LEVEL,
     ) -> None:
         self._on_broken = broken
         self._in_doubt = False
@@ -171,7 +166,6 @@ class ParticipantRuntime:
             spec.name,
             event_log.add,
             spec.checkpoint.first_timeline,
-            newest_level,
             notices_copies=spec.mesh.hosted,
         )
         self._first_stage = spec.stage.index
@@ -210,7 +204,6 @@ class ParticipantRuntime:
             (f"tcp:{endpoint.address}",) if endpoint.address else (),
             capacity=self._memory,
             version=SOFTWARE,
-            level=newest_level,
         )
         self.serving: ServingDriver | None = None
         """The driver of serving; None in a run that answers no requests, and while gossip reports a stored
@@ -335,7 +328,7 @@ class ParticipantRuntime:
             self.log.add(VoteCopied(spec.name))
         group = self._crypto.group(credential)
         ticket = self._crypto.ticket(credential)
-        setup = replace(step_setup(spec), group=group, ticket=ticket, newest_level=own.level)
+        setup = replace(step_setup(spec), group=group, ticket=ticket)
         admissions = Admissions(spec.checkpoint)
         if admissions.is_needed:
             layers = setup.layers.layers
@@ -362,7 +355,6 @@ class ParticipantRuntime:
         self._checkpoints = checkpoints
         context = protocol.context
         report = self.log.add
-        self.shards.level = lambda: context.decision.level
         self._admission.settings = lambda: context.setup
         self._admission.slot = lambda: context.paxos.slot
         if self.log.history is not None:
@@ -544,10 +536,6 @@ class ParticipantRuntime:
     def change_settings(self, order: ChangeOrder) -> None:
         """Give the voters a change of settings that the run's owner has signed, or a club has agreed on."""
         self.handle(events.Received(self.transport.peer_id, ChangeSettings(order)))
-
-    def raise_level(self, order: LevelOrder) -> None:
-        """Give the voters an order that the run's owner has signed."""
-        self.handle(events.Received(self.transport.peer_id, RaiseLevel(order)))
 
     def _owner_signed(self, message: RemoveVoters) -> bool:
         body = removal_text(self.spec.run_id, message.view_number, message.voters)

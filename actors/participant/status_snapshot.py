@@ -32,7 +32,6 @@ from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.holdings import group_of, holdings_of, largest_share
-from actors.steps.core.level_rules import member_levels
 from actors.steps.core.stage_assignment import without_stand_in
 from actors.steps.core.steering_rules import why_not_steerable
 from actors.steps.core.step_state import StepContext
@@ -130,8 +129,7 @@ def describe_run(
         away=_away(spec, core, protocol),
         without_stage=tuple(sorted(one.name for one in _present(core) if one.stage < 0)),
         checkpoint=None if saved == NO_CHECKPOINT else saved,
-        level=protocol.context.decision.level if protocol and protocol.started else 0,
-        member_levels=_levels(protocol.context) if protocol else {},
+        has_begun=protocol is not None and protocol.started,
         copies=kept[1] if kept else (),
         copies_commit=kept[0].commit if kept else 0,
         fewest_people=_fewest_people(protocol.context) if protocol and protocol.started else 0,
@@ -179,13 +177,6 @@ def _contributors(context: StepContext) -> tuple[ContributorStatus, ...]:
         )
         for peer in sorted(listed)
     )
-
-
-def _levels(context: StepContext) -> dict[str, int | None]:
-    """After a restart, only earlier views have the names of those who are away."""
-    earlier = context.proofs.view_changes if context.setup.members_return else ()
-    names = {member.peer_id: member.name for one in earlier for member in one.decision.members}
-    return {names.get(peer) or context.name(peer): level for peer, level in member_levels(context).items()}
 
 
 def _present(core: Membership) -> list[MemberRecord]:

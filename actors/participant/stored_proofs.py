@@ -27,8 +27,6 @@ from checkpoint.storage.store import Store
 MAX_DECISION_BYTES = 16 << 20
 MAX_ENTRIES = 1 << 20
 PROOF = "proof-"
-HEADS_LEVEL = 13
-"""From this level on, an open run stores heads."""
 _CONVERTER = converter_for(ProvenDecision)
 
 
@@ -39,7 +37,7 @@ def as_stored(proven: ProvenDecision, changes: Iterable[ProvenDecision]) -> Prov
         return proven
     for change in changes:
         base = change.decision
-        if base.view_number == proven.proof.view_number and base.level >= HEADS_LEVEL:
+        if base.view_number == proven.proof.view_number:
             return replace(proven, decision=thinned(decision, decision.roster.change_from(base.roster), details=False))
     return proven
 

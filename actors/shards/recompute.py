@@ -104,7 +104,7 @@ def recompute(engine: TwinEngine, spec: ParticipantSpec, rank: int, request: Rec
             claimed_BTK = own_BTK * np.nan
             if keeps_labels:
                 claimed_BTK = engine.values_of(request.step, theirs, labels_BT, is_gradient=bool(way))
-                if request.skips_not_finite and not np.isfinite(claimed_BTK).all():
+                if not np.isfinite(claimed_BTK).all():  # its receiver has refused it, so it is left unjudged
                     own_BTK = claimed_BTK  # a twin without a finite result of its own says nothing
             claimed_2P[way], own_2P[way] = project(claimed_BTK, own_BTK, [seed, way], rows.start, by_token=not way)
     return Recomputed(request.number, claimed_2P, own_2P)

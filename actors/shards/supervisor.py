@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, cast
 
-from actors.interface.counted_tokens import TRIMMING_LEVEL, StepSamples, trimmed
+from actors.interface.counted_tokens import StepSamples, trimmed
 from actors.interface.errors import innermost_cause, reason
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import SteerableOpener, TokenSource
@@ -36,7 +36,6 @@ from actors.shards.token_reader import TokenReader
 from actors.steps.averaging.rounding import pays_to_compile, why_not_compiled
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import ChunkOf, Job, Payload, TokensOf
-from actors.transport.wire.levels import FIRST_LEVEL
 from actors.transport.wire.values import Array
 from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
@@ -121,8 +120,6 @@ class ShardSupervisor:
         self._source: TokenSource | None = None
         self._samples: StepSamples | None = None
         self._steering = spec.steering
-        self.level: Callable[[], int] = lambda: FIRST_LEVEL
-        """Returns the level of the protocol that the run has decided."""
         self._reader: TokenReader | None = None
         """The reader for a corpus whose reads may wait."""
         self._data_ok = self._opened = False
@@ -551,7 +548,7 @@ class ShardSupervisor:
         """
         if isinstance(payload, TokensOf):
             tensors = self._reader.tensors(payload) if self._reader else self._tensors(payload)
-            return trimmed(tensors) if self.level() >= TRIMMING_LEVEL else tensors
+            return trimmed(tensors)
         if isinstance(payload, ChunkOf):
             return (payload.source.read(payload.chunk),)
         return payload

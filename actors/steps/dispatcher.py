@@ -18,11 +18,9 @@ from actors.steps.core.effects import SuspectPeer
 from actors.steps.core.events import Event
 from actors.steps.core.founders import is_contributor
 from actors.steps.core.hooks import Hooks
-from actors.steps.core.level_rules import can_take_part
 from actors.steps.core.parameter_hashes import awaits_hash
 from actors.steps.core.part import Part
 from actors.steps.core.shard_jobs import Payload
-from actors.steps.core.steering_rules import CLUB_LEVEL
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess
@@ -35,7 +33,6 @@ from actors.steps.schema.message import AskingMessage, Channel, Message, SlotMes
 from actors.steps.sender_rules import RULES, Rule
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.messages import transfer_kind
-from actors.transport.wire.levels import speaks, what_to_install
 
 # Messages kept for one peer, and bytes of their tensors. Beyond that, the peer's oldest messages are dropped. The
 # transport stops reading a peer earlier: at 256 MiB, plus the message that it has begun.
@@ -206,8 +203,7 @@ class Dispatcher:
         match event:
             case events.Computed() if not self._context.finished:  # and most others are these
                 self._handlers[events.Computed](event)
-            case events.PeerUp(peer, name, ticket, presumed, capacity, group, level):
-                self._context.peers.levels[peer] = level
+            case events.PeerUp(peer, name, ticket, presumed, capacity, group):
                 self._context.peers.groups[peer] = group or self._context.peers.groups.get(peer, "")
                 self._context.peers.capacities[peer] = capacity
                 self._peer_up(peer, name, ticket, presumed=presumed)
@@ -232,9 +228,6 @@ class Dispatcher:
             known.names[peer] = name
         if ticket:
             known.tickets[peer] = ticket
-        if not can_take_part(self._context, peer):
-            self._everyone.peer_unfit(peer)
-            return
         if peer in known.reachable and (presumed or peer not in known.presumed):
             return
         (known.presumed.add if presumed else known.presumed.discard)(peer)
@@ -289,9 +282,6 @@ class Dispatcher:
     def _admits(self, peer: str, message: Message, payload: Payload) -> bool:
         """Whether a message is handled now; else it is ignored, or kept. The message class declares which."""
         context = self._context
-        if not can_take_part(context, peer):
-            context.ignore("from a release that does not speak the run's level")
-            return False
         if not context.setup.trains and isinstance(message, StepMessage | Plan | StartAveraging):
             context.ignore("work in a run that does not train")
             return False
@@ -303,10 +293,6 @@ class Dispatcher:
                 return self._admits_work(peer, message, payload)
             case SlotMessage(slot=slot) if slot != context.paxos.slot:
                 self._other_slot(peer, message)
-                return False
-            case Plan() if not speaks(own := context.setup.newest_level, context.decision.level):
-                # Only a plan shows that the run is still at a level that this release has left behind.
-                context.fail(what_to_install(own, context.decision.level), alone=True, tell=False)
                 return False
             case SlotMessage() if message.after_update and (context.held.applying is not None or awaits_hash(context)):
                 self._reorder_buffer.keep(peer, message)
@@ -347,8 +333,6 @@ class Dispatcher:
         """Whether a step's first work has overtaken a decision, which may have changed the settings of that step."""
         context = self._context
         if not isinstance(message, Forward) or context.setup.steering is None:
-            return False
-        if context.setup.hosted and context.decision.level < CLUB_LEVEL:
             return False
         return message.route.plan[0] > context.paxos.slot and not context.plan.routes
 

@@ -53,7 +53,6 @@ from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.setting_changes import SettingChanges
 from actors.steps.member.stage_state import StageState
-from actors.steps.member.upgrades import Upgrades
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
@@ -179,7 +178,6 @@ class StepProtocol:
             WeightProvider(context),
             HoldingRecord(context),
             EmptyStages(context),
-            Upgrades(context, leader),
             Glitches(context, averaging, report, leader),
             FaultKeeper(context, leader.may_return),
             SettingChanges(context, leader),
@@ -310,7 +308,7 @@ class StepProtocol:
     def _acceptor_state_to_save(self) -> list[Effect]:
         """If this event led to a promise or a vote, save it before its message is sent.
 
-        A new view or protocol level is saved at once, too: voters that all forgot a view would wait for the one before.
+        A new view is saved at once, too: voters that all forgot a view would wait for the one before.
         For a member without a vote, a view counts as new only if the committee, its own `Voter` record, its snapshots,
         the newest checkpoint or the timeline has changed.
         """
@@ -324,7 +322,6 @@ class StepProtocol:
         if not paxos.is_voter:
             saved = (context.saved.snapshots, context.saved.newest_checkpoint, context.timeline)
             view = (paxos.view.committee, paxos.view.member(context.me.peer_id), saved)
-        view = (view, paxos.decision.level)
         given = paxos.unsaved_state
         new_view = self._kept_view != view
         if given is None or not (paxos.unsaved or (given != self._kept_vote and (new_view or paxos.has_promised))):

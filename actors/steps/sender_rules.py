@@ -52,7 +52,6 @@ def _report(context: StepContext, report: MemberReport) -> str:
 
 
 def _is_own_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
-    """The level is not asked for, since a receiver that is behind may not know yet that it has risen."""
     setup = context.setup
     return len(packed.names) == 1 and packed.fits(min(steps, setup.averaging.interval), setup.num_microbatches, 1)
 
@@ -215,10 +214,8 @@ RULES: dict[type[Message], Rule | None] = {
     membership.RemoveVoters: None,
     membership.RequestDenied: None,
     membership.Abort: None,
-    membership.RaiseLevel: None,
     membership.GrantPardon: check_error,
     membership.ChangeSettings: None,
-    membership.LevelNeeded: None,
     pipeline.Forward: _forward,
     pipeline.Backward: _backward,
     pipeline.PipelineDone: _pipeline_done,

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors.messaging.registry import build_registry
+from actors.migrations.levels import LAST_LEVEL
 from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.commit_record import MAX_SLICES, StepProfile, StepTimeline, Traffic
 from actors.steps.consensus.committed_view import Voter
@@ -30,7 +31,6 @@ from actors.steps.rounds.exact.planner import Planner, RemainingWork
 from actors.steps.rounds.shared.cut_orders import cut_averaging, cut_plan
 from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.size import MAX_BYTES, size_of
-from actors.transport.wire.levels import NEWEST_LEVEL
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig
 from tests.worlds.steps.world import step_setup
@@ -62,7 +62,7 @@ class LongRound:
         voters = sorted(Voter(self._rng.randbytes(32).hex(), 1, f"home-{n:011}", n % stages) for n in range(members))
         committee = tuple(one.peer_id for one in voters[:COMMITTEE_SIZE])
         assignments: dict[str, tuple[int, ...]] = {one.peer_id: (one.stage,) for one in voters}
-        known = Decision(5, 2, tuple(voters), 0, assignments=assignments, committee=committee, level=NEWEST_LEVEL)
+        known = Decision(5, 2, tuple(voters), 0, assignments=assignments, committee=committee, level=LAST_LEVEL)
         averaging = AveragingConfig(interval, bits=4, growth=0.0)
         setup = step_setup(stages, steps=10**6, num_microbatches=microbatches, averaging=averaging, validate_every=0)
         me = voters[0]

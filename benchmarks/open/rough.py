@@ -21,7 +21,6 @@ from multiprocessing.process import BaseProcess
 from statistics import fmean, median
 
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.transport.wire.levels import NEWEST_LEVEL
 from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import GC_THRESHOLD, MBIT, OpenRunWorld
 from orchestrator.testing.faults import WorldFault
@@ -41,7 +40,6 @@ ROUGH_ROUNDS = 8
 THIN_DOWNLINK = 40 * MBIT
 THIN_ROUNDS = 3
 """The run has this many rounds to get over it."""
-RELEASED_LEVEL = 14
 MOST_MICROBATCHES = 2048
 """Those of a round are merged until they are about so few."""
 IDLE_ROUNDS = 3
@@ -145,11 +143,11 @@ def _settle(world: OpenRunWorld, what: str) -> None:
             break
 
 
-def seated(run: OpenRun, level: int = NEWEST_LEVEL, *, has_door: bool = False) -> OpenRunWorld:
+def seated(run: OpenRun, *, has_door: bool = False) -> OpenRunWorld:
     """Return an old run with the plan's seats, after short rounds that have measured them. The next one is whole."""
-    world = OpenRunWorld.with_seats(run, run.planned_seats(), level=level, growth=2.0, has_door=has_door)
+    world = OpenRunWorld.with_seats(run, run.planned_seats(), growth=2.0, has_door=has_door)
     while len(world.rounds) < 2 or world.setup.rounds.length(world.rounds[-1][1].step) < run.setup.averaging.interval:
-        _next_round(world, f"level {level}, settling")
+        _next_round(world, "settling")
     return world
 
 
@@ -238,19 +236,19 @@ def plain_speed(world: OpenRunWorld, what: str) -> float:
     return world.speed()
 
 
-def real_speed(run: OpenRun, level: int) -> float:
+def real_speed(run: OpenRun) -> float:
     """Return the tokens/s of clean rounds, of which the usual share carries the codec's sums."""
-    world = seated(run, level)
+    world = seated(run)
     last_step = world.rounds[-1][1].step + run.setup.averaging.interval - 1
     world.until(lambda: world.leader.core.step >= last_step or world.is_averaging)
 
     def with_sums() -> float:
         world.collect_sums_in(last_step)
-        return plain_speed(world, f"level {level}, with the codec's sums")
+        return plain_speed(world, "with the codec's sums")
 
     copies = Copies()
-    copies.start(f"sums_tokens_per_s_level_{level}", with_sums)
-    plain = plain_speed(world, f"level {level}")
+    copies.start("sums_tokens_per_s", with_sums)
+    plain = plain_speed(world, "clean")
     (sums,) = copies.figures().values()
     share = 1 / rounds_between_sums(run.config.averaging)
     return 1 / ((1 - share) / plain + share / sums)
@@ -382,9 +380,8 @@ def full_run(run: OpenRun) -> dict[str, float]:
     """Return all figures of a run and its crowd."""
     plan = run.plan().best
     found = _noted({"planned_tokens_per_s": plan.tokens_per_s, "planned_goodput": plan.goodput})
-    found |= _noted({"clean_tokens_per_s": real_speed(run, NEWEST_LEVEL)})
+    found |= _noted({"clean_tokens_per_s": real_speed(run)})
     found |= faults_and_churn(run)
-    found |= _noted({"released_tokens_per_s": real_speed(run, RELEASED_LEVEL)})
     found["rough_tokens_per_s"] = found["rough_goodput"] * found["clean_tokens_per_s"]
     found["plan_error"] = abs(plan.tokens_per_s * plan.goodput / found["rough_tokens_per_s"] - 1)
     found["plan_error_clean"] = abs(plan.tokens_per_s / found["clean_tokens_per_s"] - 1)

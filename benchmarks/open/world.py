@@ -1,6 +1,6 @@
 """An open run in virtual time: the real step protocol and door, on the simulated network, with the planner's seconds.
 
-    python -m benchmarks.open.world [--level N] [--no-downlinks] [--rounds N] [section.key=value ...]
+    python -m benchmarks.open.world [--no-downlinks] [--rounds N] [section.key=value ...]
 
 prints the profiles of clean rounds of the shipped run. Each machine has its own card, host and links, and knows their
 speeds only by measuring. How the run is scaled down:
@@ -37,7 +37,6 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from actors.transport.links.busy_time import BusyTime, DownloadTime, LineTime
-from actors.transport.wire.levels import NEWEST_LEVEL
 from benchmarks.open.open_run import OpenRun, ShardSeconds
 from benchmarks.open.round_profile import LAB, RoundProfile, RoundRecorder
 from benchmarks.open.world_door import WorldDoor
@@ -150,7 +149,6 @@ class OpenRunWorld(OpenStepWorld):
     Args:
         run: its settings, machines, bytes and seconds.
         seed: replays everything.
-        level: the newest one of the protocol that its members speak.
         downlinks: whether they limit anything.
         founders: the lab's cards in each stage; by default those of the config.
     """
@@ -159,7 +157,6 @@ class OpenRunWorld(OpenStepWorld):
         self,
         run: OpenRun,
         seed: int = 1,
-        level: int = NEWEST_LEVEL,
         downlinks: bool = True,
         founders: Sequence[int] = (),
     ) -> None:
@@ -184,7 +181,7 @@ class OpenRunWorld(OpenStepWorld):
             for stage, sizes in enumerate(run.stages)
         )
         simulated: dict[str, Any] = {"smallest_chunk": 1, "steering": None, "learning_rate": lambda step: 0.1}
-        setup = replace(run.setup, newest_level=level, group=GROUP, gradient_layouts=layouts, **simulated)
+        setup = replace(run.setup, group=GROUP, gradient_layouts=layouts, **simulated)
         founders = founders or [setup.layout.replicas] * stages
         super().__init__(seed, founders, setup=setup, quality=Quality(HANDLING_S, 0.0), make=self._protocol)
         self.invariants.model = FlowingModel(setup.num_microbatches, has_sums=False)
@@ -204,9 +201,9 @@ class OpenRunWorld(OpenStepWorld):
         self._recorder = RoundRecorder(self.now, self._sites.values())
 
     @classmethod
-    def as_planned(cls, run: OpenRun, seed: int = 1, level: int = NEWEST_LEVEL, downlinks: bool = True) -> OpenRunWorld:
+    def as_planned(cls, run: OpenRun, seed: int = 1, downlinks: bool = True) -> OpenRunWorld:
         """Return `with_seats` for the machines and stages of the run's plan."""
-        return cls.with_seats(run, run.planned_seats(), seed, level, downlinks)
+        return cls.with_seats(run, run.planned_seats(), seed, downlinks)
 
     @classmethod
     def with_seats(
@@ -214,7 +211,6 @@ class OpenRunWorld(OpenStepWorld):
         run: OpenRun,
         groups: Sequence[Sequence[PlannedParticipant]],
         seed: int = 1,
-        level: int = NEWEST_LEVEL,
         downlinks: bool = True,
         growth: float = 0.0,
         has_door: bool = False,
@@ -229,7 +225,7 @@ class OpenRunWorld(OpenStepWorld):
             setup, layout=replace(setup.layout, guests_choose_stage=True, rebalance=False), watches_joiners=False
         )
         founders = [sum(machine.lab is not None for machine in group) for group in groups]
-        world = cls(replace(run, setup=setup), seed, level, downlinks, founders)
+        world = cls(replace(run, setup=setup), seed, downlinks, founders)
         world.collect_sums_in(-1)
         world.until(lambda: all(node.core.started and node.core.commit == 0 for node in world.up()))
         seat = world.door.let_in if has_door else world.seat
@@ -512,13 +508,12 @@ def main() -> None:
     """Print the profiles of clean rounds."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("settings", nargs="*")
-    parser.add_argument("--level", type=int, default=NEWEST_LEVEL, help="of the protocol")
     parser.add_argument("--no-downlinks", action="store_true")
     parser.add_argument("--rounds", type=int, default=2, help="after the first one, which has a single step")
     given = parser.parse_args()
     gc.set_threshold(GC_THRESHOLD)
     run = OpenRun.shipped(given.settings)
-    world = OpenRunWorld.as_planned(run, level=given.level, downlinks=not given.no_downlinks)
+    world = OpenRunWorld.as_planned(run, downlinks=not given.no_downlinks)
     for _ in range(given.rounds):
         world.next_round()
         print(world.profiles[-1], flush=True)  # noqa: T201

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.useful_uplink import MBIT
 from orchestrator.config.run_config import RunConfig
 from orchestrator.open_run.admission.door import Admitted, Applicant, Door
@@ -62,9 +61,7 @@ class WorldDoor:
     def _applicant(self, home: PlannedParticipant) -> Applicant:
         self._applicants += 1
         key = f"home{self._applicants}"
-        rates = [home.connection.up / MBIT]
-        if self._world.setup.newest_level >= LINKS_LEVEL:
-            rates.append(home.connection.down / MBIT)
+        rates = [home.connection.up / MBIT, home.connection.down / MBIT]
         return Applicant(key, key, key, key, home.flops / GEFORCE_SHARE / 1e12, *rates)
 
     def _open(self) -> None:
@@ -98,5 +95,5 @@ class WorldDoor:
             votes=tuple(VoteStatus(member.name, "", 0, "") for member in participants),
             contributors=tuple(ContributorStatus(node.name, "", node.core.stage) for node in here),
             latest=record,
-            level=context.decision.level,
+            has_begun=True,
         )

@@ -18,7 +18,6 @@ from actors.inference.serving.requests import Request
 from actors.interface.serve_config import ServeConfig
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.core import effects, events
-from actors.transport.wire.levels import NEWEST_LEVEL
 from orchestrator.planning.chat_speed import pass_s
 from orchestrator.planning.layouts.forecasts import HANDLING_S
 from orchestrator.planning.machines.known_cards import GEFORCE_SHARE, GPUS
@@ -104,7 +103,7 @@ class PacedStages:
         view = CommittedView(1, tuple(Voter(name, 0, name, one.index) for name, one in self._stages.items()))
         self._protocols = {name: ServingProtocol(setup, name, lambda _: 2 * delay_s, 0, "") for name in self._stages}
         for name, stage in self._stages.items():
-            self._handle(name, serving.Situation(view, stage.index, 0, is_built=True, held=0, level=NEWEST_LEVEL))
+            self._handle(name, serving.Situation(view, stage.index, 0, is_built=True, held=0))
             for peer in self._stages:
                 self._handle(name, events.PeerUp(peer))
             self._kernel.after(self._tick_s, self._tick, name)

@@ -29,8 +29,6 @@ CHANGES = "changes"
 """The entry of `data_position` with what `tessera set` has changed, if anything."""
 LOSSES = "losses"
 """Key of `protocol`: the training losses of the last steps before the commit, if the run looks for spikes."""
-LEVEL = "level"
-"""Key of `protocol`: the level of the run. Releases before level 17 have not written it."""
 _MAX_LOSSES = 64
 MAX_MANIFEST_BYTES = 32 << 20
 MAX_CONFIG_CHARACTERS = 1 << 20
@@ -86,12 +84,6 @@ class Manifest:
         if not isinstance(losses, list):
             return []
         return [loss for loss in losses[-_MAX_LOSSES:] if isinstance(loss, float)]
-
-    @property
-    def level(self) -> int:
-        """The protocol level of the run that wrote it; 0 if that is not recorded."""
-        level = self.protocol.get(LEVEL)
-        return level if isinstance(level, int) else 0
 
     @property
     def best(self) -> BestStep | None:

@@ -93,8 +93,6 @@ def _propose(club_name: str, make: Callable[[Governance], Charter], console: Con
     say(" ".join(["You propose:", *request_lines(rules.log.state, rules.intention_of(proposal))]))
     if missing:
         say(f"It needs {missing} more of the trustees to run `tessera trustee approve`. Its code is {proposal.code}.")
-    if advice := rules.upgrade_advice(rules.intention_of(proposal)):
-        say(advice)
     return send_mail(club, say)
 
 
@@ -132,7 +130,6 @@ def grant_for_training(options: argparse.Namespace, console: Console) -> int:
     say = plain_printer(console)
     club = exchange_mail(club_named(options.store))
     requests = SettingRequests(club)
-    requests.check_level()
     club_log = requests.log
     run = club.notice.first_timeline
     change = AllowScores(run, club.folder.name, standing_grant(club.folder, run).id, options.tokens)

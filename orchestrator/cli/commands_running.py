@@ -15,7 +15,6 @@ def add_commands(commands: Subcommands) -> None:
     _add_status(commands)
     _add_stop_and_leave(commands)
     _add_remove_voters(commands)
-    _add_upgrade(commands)
     _add_pardon(commands)
     _add_set(commands)
 
@@ -132,29 +131,6 @@ def _remove_voters(options: argparse.Namespace, console: Console) -> int:
     if options.after is None:
         return remove_voters(*voters, options.owner, assume_yes=options.yes, console=console)
     return watch_voters(*voters, options.after, options.owner, assume_yes=options.yes, console=console)
-
-
-def _add_upgrade(commands: Subcommands) -> None:
-    upgrade = add_command(
-        commands,
-        "upgrade",
-        _upgrade,
-        "Show the protocol levels of a run and its members, or raise the run's. It installs nothing.",
-        "tessera upgrade club",
-        "tessera upgrade club --raise",
-    )
-    complete_with(upgrade.add_argument("run", help="run id"), complete_run)
-    upgrade.add_argument("--raise", dest="raises", action="store_true", help="go to the next level (run owner only)")
-    upgrade.add_argument("--without-absent", action="store_true", help="do not wait for members who are away")
-    upgrade.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
-    upgrade.add_argument("--address", default="", help=ADDRESS_HELP)
-
-
-def _upgrade(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.upgrade import upgrade
-
-    how = {"raises": options.raises, "without_absent": options.without_absent}
-    return upgrade(options.run, options.address, options.owner, console, **how)
 
 
 def _add_pardon(commands: Subcommands) -> None:

@@ -34,7 +34,7 @@ GROUPS = {
         "restore",
         "completion",
     ),
-    "For the owner of a long run": ("set", "renew", "revoke", "delegate", "remove-voters", "pardon", "upgrade"),
+    "For the owner of a long run": ("set", "renew", "revoke", "delegate", "remove-voters", "pardon"),
     "For those who use the model": ("chat", "generate", "versions", "serve", "keys", "eval"),
     "For those who check or pay for the work": ("verify", "shares"),
 }

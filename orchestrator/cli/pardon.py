@@ -8,7 +8,7 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.contributors import public_name
-from actors.steps.consensus.pardon import PARDONS_LEVEL, Pardon
+from actors.steps.consensus.pardon import Pardon
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.control.owner_orders import give_order
 from orchestrator.run.control.run_connection import connect, load_owner
@@ -24,8 +24,6 @@ def pardon_for(status: MeshStatus, name: str) -> Pardon:
         is_revoked = name in map(public_name, status.revoked)
         ban = " A pardon does not undo `tessera revoke`." if is_revoked else ""
         raise ConfigError(f"Run {status.run_id} has not removed {name} for wrong work{others}.{ban}")
-    if status.level < PARDONS_LEVEL:
-        raise ConfigError(f"A pardon needs level {PARDONS_LEVEL}: see `tessera upgrade {status.run_id}`.")
     return Pardon(status.convicted_peers[status.convicted.index(name)], status.step_id)
 
 
@@ -40,7 +38,7 @@ def pardon(run_id: str, name: str, address: str, owner: str, console: Console) -
         if not give_order(
             connection,
             lambda actor: actor.pardon.remote(order),
-            lambda now: bool(now.level) and order.peer not in now.convicted_peers,
+            lambda now: now.has_begun and order.peer not in now.convicted_peers,
         ):
             say(f"The pardon is given, and waits for the round to end. Check with `tessera status {run_id}`.")
             return 1

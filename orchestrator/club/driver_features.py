@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 
 from actors.interface.status import MeshStatus
-from actors.steps.core.steering_rules import CLUB_LEVEL
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import member_key, member_trustee
 from orchestrator.artifacts.trustee.sealed_run import owner_key
@@ -79,12 +78,10 @@ class ClubEvaluations(Evaluations):
         if self._wanted is None or self._wanted.is_granted(folder):
             self._wanted = None
             super().status(status)
-        elif status.level >= CLUB_LEVEL:
+        elif status.has_begun:
             with contextlib.suppress(OSError):  # the next status tries again
                 self._wanted.write(folder)
             self._tell("Evaluations begin once the trustees have allowed them, with `tessera trustee approve`.")
-        elif status.level:
-            self._tell(f"This machine does not evaluate yet: that needs level {CLUB_LEVEL}. See `tessera upgrade`.")
 
     def _tell(self, sentence: str) -> None:
         if sentence != self._told:

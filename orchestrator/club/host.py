@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -49,10 +49,8 @@ from orchestrator.club.life.driver import LifeDriver
 from orchestrator.club.life.events import Present
 from orchestrator.club.life.goals import Goal, HostRequest, Refusal, next_goal
 from orchestrator.club.life.host_life import HostLife
-from orchestrator.club.log.club_log import upgrade_sentence
 from orchestrator.club.network.lobby import LOOK_S, heard_members, left_corrections
 from orchestrator.club.network.port import with_port
-from orchestrator.club.people.governance import Governance
 from orchestrator.club.succession import known_addresses, with_inherited
 from orchestrator.club.system import SYSTEM, System
 from orchestrator.club.versions.contributions import accepted_codes
@@ -346,20 +344,9 @@ class HostCommand:
         goal = next_goal(standing, self._wish)
         if isinstance(goal, Refusal):
             raise ConfigError(goal.reason)
-        if isinstance(goal, Goal) and standing.outdated and standing.has_history:
-            if not standing.entry or self._lacks_stage_without(standing.outdated):
-                raise ConfigError(f"{upgrade_sentence(standing.outdated)} Nothing has changed.")
-            self._say(upgrade_sentence(standing.outdated))
         if isinstance(goal, Goal):
             self._drafter.check(self._training, goal)
         return isinstance(goal, Goal)
-
-    def _lacks_stage_without(self, names: Collection[str]) -> bool:
-        rules = Governance(self._club())
-        seats = tuple(one for one in rules.seats() if one.name not in names)
-        return len(rules.stages_without_seat(replace(rules.charter, seats=seats))) > len(
-            rules.stages_without_seat(rules.charter)
-        )
 
     def _inspect(self) -> StoredState:
         has_started = self._started is not None

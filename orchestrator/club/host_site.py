@@ -7,11 +7,9 @@ from dataclasses import replace
 from actors.club.decision_archive import publish
 from actors.membership.state.statements import revocation
 from actors.messaging.gossip_driver import save_revocations
-from actors.steps.core.steering_rules import CLUB_LEVEL
 from actors.transport.connections.address import join_address
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.settings import (
     as_noticed,
@@ -20,7 +18,6 @@ from orchestrator.club.folder.stored_state import (
     StoredState,
     damaged_checkpoints,
     forget_damaged,
-    last_decision,
     last_members,
     standing_of,
 )
@@ -28,7 +25,6 @@ from orchestrator.club.folder.version_results import host_standing
 from orchestrator.club.formats.notice import Notice, write_founders
 from orchestrator.club.formats.versions import Phase, version_of
 from orchestrator.club.life.goals import HostRequest
-from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.head import current_notice
 from orchestrator.club.network.port import bound_host
 from orchestrator.club.versions.shared_text import with_shared_tokens
@@ -39,7 +35,6 @@ from orchestrator.club.versions.version_data import (
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.joining.role import StartOverError
-from orchestrator.telemetry.incidents.incident import names
 
 
 class SucceededError(ConfigError, StartOverError):
@@ -60,14 +55,6 @@ def inspect_folder(
     members = last_members(participant, notice.run_id)
     standing = replace(standing, members={peer: name for peer, name in members.items() if name != training.name})
     standing = replace(standing, revoked=tuple(training.revoked()))
-    if standing.has_history and not has_started:
-        club_log = ClubLog(folder, ClubFolder(folder, notice).state())
-        # A run has a level only if its members speak it. Guests of 0.11.0 may never have said so in the mail.
-        decision = last_decision(participant, notice.run_id)
-        is_spoken = decision is not None and decision.level >= CLUB_LEVEL
-        standing = replace(standing, outdated=() if is_spoken else tuple(club_log.outdated()))
-        if wish.continues and not (wish.is_restarted or is_spoken):
-            _check_known_to_all(config, club_log)
     if standing.has_finished:  # the closing decision has the last loss
         publish(participant, store)
     last_commit = notice.versions[-1].last_commit
@@ -79,20 +66,6 @@ def inspect_folder(
     if not has_started and standing.charters and standing.charters[-1].authority.encode() != authority:
         raise SucceededError(f"{standing.charters[-1].host} is the host of {notice.run_id} now.")
     return standing
-
-
-def _check_known_to_all(config: RunConfig, club_log: ClubLog) -> None:
-    """Members of earlier releases would refuse a run with these settings, after the present one has ended for it."""
-    newer = {
-        "train.max_spike_rollbacks": config.train.max_spike_rollbacks,
-        "serve.after_training": not config.serve.after_training,
-    }
-    for key, is_set in newer.items():
-        if is_set and (outdated := club_log.outdated(CLUB_LEVEL)):
-            raise ConfigError(
-                f"In a club, {key} needs level {CLUB_LEVEL}: leave it out until {names(outdated)} "
-                f"{'have' if outdated[1:] else 'has'} taken part with a newer Tessera."
-            )
 
 
 def prepare_site(training: Training, config: RunConfig, notice: Notice) -> RunConfig:

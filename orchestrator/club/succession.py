@@ -25,7 +25,6 @@ from orchestrator.club.folder.start import end_command
 from orchestrator.club.folder.stored_state import COMMAND
 from orchestrator.club.formats.charters import install_succession
 from orchestrator.club.guest import HOSTED
-from orchestrator.club.log.club_log import upgrade_sentence
 from orchestrator.club.network.port import bound_host, with_port
 from orchestrator.club.people.governance import Governance, new_host_warning
 from orchestrator.club.system import SYSTEM, System
@@ -239,8 +238,6 @@ def _await_consent(
             f"them the code {proposal.code} by phone. If the host was the only one with an open port, they first add "
             f"--address {contacts[0]} to their `tessera join`. This command waits for them."
         )
-    if outdated := rules.log.outdated():
-        say(upgrade_sentence(outdated))
     while (state := club.state()).charter.authority != authority.decode():
         settled = state.outcome(intention.digest)
         if settled is not None and settled.entry > since:

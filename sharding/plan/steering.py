@@ -26,8 +26,6 @@ CHECKPOINT_INTERVAL = "checkpoint.interval"
 SNAPSHOT_INTERVAL = "train.local_snapshot_interval"
 GO_BACK = "checkpoint.resume_commit"
 """As a change of a club's run, it names the checkpoint to which the run returns once. It is no lasting setting."""
-SAVING_LEVEL = 17
-"""The first level at which a change may have one of the three keys above."""
 STEERABLE = (
     "optimizer.lr",
     "optimizer.schedule",

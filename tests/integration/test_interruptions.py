@@ -9,13 +9,11 @@ from __future__ import annotations
 import random
 import shutil
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from actors.participant.runtime import ParticipantRuntime as Runtime
 from checkpoint.catalog import checkpoint_ids, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
@@ -257,9 +255,7 @@ def test_a_spike_right_after_all_jobs_were_requeued_is_not_committed():
         assert skip.step * 4 + skip.skipped == 23 * 4, "it goes on with the batch after the spike"
 
 
-@pytest.mark.parametrize("level", [16, 17])
-def test_a_second_spike_is_found_right_after_a_rollback_by_most_of_a_long_interval(level, monkeypatch, tmp_path):
-    monkeypatch.setattr("orchestrator.testing.runtime.home.ParticipantRuntime", partial(Runtime, newest_level=level))
+def test_a_second_spike_is_found_right_after_a_rollback_by_most_of_a_long_interval(tmp_path):
     run = spec(2, 1, CheckpointConfig(str(tmp_path), interval=100), steps=200, num_microbatches=2)
     run = replace(run, train=replace(run.train, max_spike_rollbacks=2, microbatch_size=1, validate_every=0))
     run = replace(run, optimizer=replace(run.optimizer, lr=0.02, momentum=0.5))
@@ -271,4 +267,4 @@ def test_a_second_spike_is_found_right_after_a_rollback_by_most_of_a_long_interv
         home = world.named("s0r0")
         world.until(lambda: home.participant and len(home.participant.context.decision.rollbacks) == 2, 3000)
         decision = home.participant.context.decision
-    assert (decision.level, decision.rollbacks) == (level, ((190, 100), (100, 100)))
+    assert decision.rollbacks == ((190, 100), (100, 100))

@@ -126,10 +126,11 @@ def test_a_member_that_doubts_announcements_finds_a_manifest_whose_copy_comes_la
     assert {Feature.LIARS, Trouble.PARTITION, Trouble.STOP} <= play(story_of(9_300_045)).met
 
 
-def test_the_named_one_of_two_rival_manifests_opens_if_the_run_ends_before_its_upgrade(monkeypatch):
-    monkeypatch.setattr("tests.worlds.months.world.NEWEST_LEVEL", 12)  # only level 11 has rivals
+def test_the_named_one_of_two_rival_manifests_opens(monkeypatch):
+    """Up to 0.6.0, receipts had no header, so a stored club may have two manifests of one checkpoint."""
+    monkeypatch.setattr("actors.participant.checkpoints.RunCheckpoints.with_header", lambda self, event: event)
     world = play(story_of(9_300_492))
-    assert (world.newest.level, world.step) == (11, 18)
+    assert world.step == 18
 
 
 def test_a_stop_at_a_commit_whose_snapshot_is_due_writes_it_once():

@@ -21,7 +21,6 @@ from actors.steps.planning.commit_proposal import clip_factor
 from actors.transport.connections.messages import SOFTWARE
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
-from actors.transport.wire.levels import NEWEST_LEVEL, speaks
 from checkpoint.catalog import catalog
 from checkpoint.commit import commit
 from checkpoint.format.manifest import parse_manifest
@@ -260,8 +259,3 @@ def test_thin_decisions_are_verified_and_their_vote_file_opens(capsys) -> None:
     vote, (_, proven) = AcceptorFile(FOLDER / "thin" / "vote" / "vote", "fixture").read(), read_ledger(FOLDER / "thin")
     assert (vote.decision, vote.accepted.decision) == (proven[4].decision, proven[5].decision)
     assert [one.decision for one in vote.view_changes] == [proven[0].decision, proven[2].decision]
-
-
-@pytest.mark.parametrize("level", [10, 11, 12, 13, 14, 15, 16, 17])
-def test_a_stored_run_can_come_back_at_its_level(level: int) -> None:
-    assert speaks(NEWEST_LEVEL, level)

@@ -22,7 +22,7 @@ from checkpoint.storage.store import Store
 from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.pretrained.models import save_model
 from tests.system.fork_server import fork_server
-from tests.system.upgrade import check_that_the_old_release_is_refused, next_release, upgrade_without_losing_a_step
+from tests.system.upgrade import next_release, upgrade_without_losing_a_step
 
 WHY_NOT = unavailable(nat=True)
 pytestmark = [pytest.mark.system, pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}")]
@@ -80,7 +80,6 @@ def test_friends_train_through_an_upgrade_and_a_power_cut_and_then_serve_and_exp
         held = [readable_layers(one) for one in friends.friends]
         assert all(held) and sum(map(len, held)) == len(set().union(*held)) == LAYERS
         assert f"train.steps={STEPS}" in olga.run(*olga.command, "train.steps=41", code=2)
-        check_that_the_old_release_is_refused(olga)
 
         for one in (bo, olga, ada):
             one.switch_on()

@@ -132,9 +132,7 @@ SUBJECTS: dict[type, Subjects] = {
     membership.RemoveVoters: Subjects(proven="view_number voters signature"),
     membership.RequestDenied: Subjects(others="reason final"),
     membership.Abort: Subjects(sender="reason stopped alone", others="damaged_checkpoint"),
-    membership.RaiseLevel: Subjects(proven="order"),
     membership.GrantPardon: Subjects(proven="pardon"),
-    membership.LevelNeeded: Subjects(others="level"),
     durability.HandingOver: Subjects(sender="slot"),
     durability.Stopping: Subjects(sender="slot reason", others="save"),
     # Microbatches

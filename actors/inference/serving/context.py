@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from actors.inference.serving.events import Effect, Situation
 from actors.inference.serving.grants import ScoreRules, SpentScores
-from actors.inference.serving.messages import EXTENDED_LEVEL, ServingMessage
+from actors.inference.serving.messages import ServingMessage
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.core.effects import Send
 from actors.steps.core.shard_jobs import Tensors
@@ -85,11 +85,6 @@ class ServingContext:
     tokenizer: Callable[[], bytes] = bytes
     """Returns the packed tokenizer, or nothing while it is still being fetched."""
     spent: SpentScores = field(default_factory=SpentScores)
-
-    @property
-    def is_extended(self) -> bool:
-        """Whether all members know prefix caches, drafts, penalties, grammars and scores."""
-        return self.situation.level >= EXTENDED_LEVEL
 
     def send(self, to: str, message: ServingMessage, tensors: Tensors = ()) -> None:
         """Send a message, also to this participant itself."""

@@ -28,7 +28,7 @@ from actors.inference.serving.messages import (
     RouteRefused,
 )
 from actors.inference.serving.prefixes import Prefix, Prefixes
-from actors.inference.serving.request_check import check_request, needs_extensions, rule_of, token_array
+from actors.inference.serving.request_check import check_request, rule_of, token_array
 from actors.inference.serving.requests import (
     Ending,
     Finish,
@@ -56,7 +56,6 @@ MAX_ROUTES = 32
 """The most routes that are opened for an answer without a token coming."""
 QUEUE_S = 300.0
 """An answer waits for room for at most this long."""
-OLD_LEVEL = "Penalties, min_p, schemas and scores need a newer level than this run has: see `tessera upgrade`."
 NO_TOKENIZER = "The last stage needs the tokenizer for a schema, and has not got it from a founder yet. Try again soon."
 
 
@@ -139,8 +138,6 @@ class Entry:
             check_request(event.request, event.answered, context.setup)
             if problem := self._own_problem():
                 raise RefusedError(Reason.UNAVAILABLE, problem)
-            if not context.is_extended and needs_extensions(event.request):
-                raise RefusedError(Reason.NOT_ALLOWED, OLD_LEVEL)
             if len(self.answers) >= most:
                 raise RefusedError(Reason.TOO_MANY, f"{most} answers are under way already. Try again soon.")
         except RefusedError as error:
@@ -182,7 +179,7 @@ class Entry:
             problem = known or replicas.missing_stage()
             if known or not problem or all(self._has_status()) or context.ticks - since > PATIENCE_TICKS:
                 commit = -1 if problem else step_of(context.situation.newest)
-                offers = context.setup.scores.is_head_public, context.setup.has_base, context.is_extended
+                offers = context.setup.scores.is_head_public, context.setup.has_base
                 state = ServingState(problem, commit, replicas.max_context(), len(self.answers), *offers)
                 context.out.append(StateKnown(key, state))
                 del self._questions[key]
@@ -340,7 +337,7 @@ class Entry:
             rule_of(request),
             len(devices),
         )
-        opened = self._extended(opened, answer) if context.is_extended else opened
+        opened = self._extended(opened, answer)
         hops = tuple(Hop(peer, context.name(peer)) for peer in route)
         answer.attempt = Attempt(opened, hops, set(route), context.ticks, cached=opened.reuse)
         self._by_number[self._number] = answer

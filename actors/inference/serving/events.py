@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from actors.inference.serving.requests import Reason, Request, RouteEnded, ServingState, Update
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.core import effects, events
-from actors.transport.wire.levels import FIRST_LEVEL
 from sharding.generation.batch import Batch, Computed
 
 
@@ -28,7 +27,6 @@ class Situation:
     """Whether an update is on its way into them."""
     has_ended: bool = False
     """Whether the run has ended here."""
-    level: int = FIRST_LEVEL
     others: tuple[int, ...] = ()
     """The versions of `ServingSetup.others` that its shards have loaded."""
     holders: frozenset[str] = frozenset()

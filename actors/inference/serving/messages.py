@@ -33,8 +33,6 @@ MAX_LISTED = 64
 MAX_DRAFTS = 16
 MAX_PARKED = 64
 """Caches that a replica keeps for later turns, and that an entry remembers."""
-EXTENDED_LEVEL = 11
-"""The level from which the `ADDED` fields of these messages are used."""
 
 
 class ServingMessage:

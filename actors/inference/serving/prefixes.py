@@ -47,7 +47,7 @@ class Prefixes:
     def add(self, opened: OpenRoute, request: Request, ids: Sequence[int]) -> bool:
         """Remember the ids that a route has computed; return whether its hops should park their caches."""
         context = self._context
-        if not (context.is_extended and context.setup.park_ticks and request.uses_cache and len(ids) >= SHORTEST):
+        if not (context.setup.park_ticks and request.uses_cache and len(ids) >= SHORTEST):
             return False
         if (source := self._parked.pop(opened.source, None)) is not None and not opened.replaces:
             self._parked[opened.source] = source

@@ -121,7 +121,7 @@ class Replica:
             {peer: context.round_trip(peer) for peer in lease.request.following if peer in context.reachable},
             context.device,
             is_stuck,
-            self.room.tokens(context.situation.stage) if context.is_extended else 0,
+            self.room.tokens(context.situation.stage),
         )
         context.send(entry, status)
 
@@ -290,7 +290,7 @@ class Replica:
             starts=tuple(route.given for route in routes),
             drafts=tuple(route.trip.wanted if route.trip else 0 for route in routes),
             bits=context.setup.bits,
-            may_narrow=context.is_extended,
+            may_narrow=True,
             is_base=routes[0].opened.is_base,
             cache_tokens=self.room.tokens(routes[0].stage),
             tokenizer=context.tokenizer() if needs_tokenizer else b"",

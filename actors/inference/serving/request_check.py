@@ -30,12 +30,6 @@ def rule_of(request: Request) -> SamplingRule:
     return SamplingRule(**{one.name: getattr(request, one.name) for one in fields(SamplingRule)})
 
 
-def needs_extensions(request: Request) -> bool:
-    """Whether a member below `EXTENDED_LEVEL` would answer it wrongly."""
-    is_special = request.min_p or request.grammar or request.score_from or request.is_base
-    return bool(is_special or request.repetition_window or rule_of(request).changes_logits)
-
-
 def token_array(ids: Sequence[int]) -> Array:
     """Return token ids as they travel."""
     return np.array(ids, np.int32)

@@ -112,7 +112,7 @@ class Reason(StrEnum):
     FAILED = "failed"
     """The model cannot compute it, for example because its training had diverged."""
     NOT_ALLOWED = "not-allowed"
-    """It asks for scores of a head that is not public without a valid grant, or the run's level is too old for it."""
+    """It asks for scores of a head that is not public without a valid grant."""
 
 
 class RefusedError(Exception):
@@ -143,8 +143,6 @@ class ServingState:
     """Whether everybody may have scores with alternatives."""
     has_base: bool = False
     """Whether a request may ask for the pretrained model."""
-    is_extended: bool = True
-    """Whether the run's level has penalties, grammars and scores."""
 
 
 class ServedModel(Protocol):

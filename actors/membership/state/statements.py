@@ -104,8 +104,6 @@ class MemberRecord:
     """What its shards compute on, for people; empty until they are built."""
     group: str = ""
     """The site or delegate in its certificate; empty for none."""
-    level: int = 0
-    """The highest protocol version that its software supports; 0 if the record has none."""
 
     @property
     def credential(self) -> bytes:
@@ -200,7 +198,6 @@ class LocalMember:
     state: MemberState = MemberState.JOINING
     version: str = ""
     devices: str = ""
-    level: int = 0
 
 
 class StatementSigner:
@@ -226,7 +223,7 @@ class StatementSigner:
             incarnation,
             int(member.state),
             member.version[:MAX_VERSION],
-            *([devices, member.level] if member.level else [devices] if devices else []),
+            *([devices] if devices else []),
         ]
         body: bytes = msgpack.packb(values)
         signature = self._crypto.sign(self._domain + body)
@@ -341,7 +338,7 @@ def _read_record(body: bytes, signature: bytes, credential: bytes) -> MemberReco
         values[:10], bytes, str, int, list, int, float, int, int, int, str
     )
     (devices,) = _typed(values[10:11] or [""], str)
-    (level,) = _typed(values[11:] or [0], int)
+    _typed(values[11:] or [0], int)  # a stored record may end with a protocol level, which its signature covers
     if len(devices) > MAX_DEVICES or not devices.isprintable():
         raise RefusedError("malformed", "devices of a record")
     if len(name) > MAX_NAME or len(version) > MAX_VERSION or len(credential) > MAX_CREDENTIAL:
@@ -362,7 +359,6 @@ def _read_record(body: bytes, signature: bytes, credential: bytes) -> MemberReco
         state=MemberState(state),
         version=version,
         devices=devices,
-        level=_number(level, "level"),
         wire=msgpack.packb([_RECORD, body, signature, credential]),
         digest=int.from_bytes(hashlib.blake2b(body, digest_size=8).digest(), "big"),
     )

@@ -30,7 +30,6 @@ from actors.steps.consensus.roster import Roster, RosterChange
 from actors.steps.consensus.thinning import restored, thinned
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, Converter, converter_for
-from actors.transport.wire.levels import FIRST_LEVEL, NEWEST_LEVEL, what_to_install
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder
 
 # Versions of the files' content. They go up with every change of `AcceptorState` or `Decision`, but for `ADDED` fields
@@ -84,15 +83,13 @@ class AcceptorFile:
     Args:
         path: of the file.
         run_id: the state of another run is ignored.
-        newest_level: of this release.
         stamps: whether copies of the file are to be noticed.
     """
 
-    def __init__(self, path: Path, run_id: str, newest_level: int = NEWEST_LEVEL, *, stamps: bool = False) -> None:
+    def __init__(self, path: Path, run_id: str, *, stamps: bool = False) -> None:
         self._stamp = VoteStamp(path) if stamps else None
         self.is_copy = False
         """Whether the state that was read last is from a copied or restored file, so that it may be an old one."""
-        self._newest_level = newest_level
         self._path = path
         self._run_id = run_id
         self._views = path.with_name(f"{path.name}.views")
@@ -152,8 +149,9 @@ class AcceptorFile:
     def _write(self, path: Path, converter: Converter, value: object) -> None:
         value = _with_decisions(value, self._stored)
         plain = {"format": FORMAT, "run_id": self._run_id, "state": converter.pack(value, Budget(sys.maxsize))}
-        if isinstance(value, AcceptorState) and (level := max(one.level for one in _decisions(value))) > FIRST_LEVEL:
-            plain["level"] = level  # beside the state, which an earlier release may be unable to decode
+        if isinstance(value, AcceptorState):
+            # A release that cannot decode the state refuses the file by this, and does not take the vote for lost.
+            plain["level"] = max(decision.level for decision in _decisions(value))
         stamp = self._stamp if path == self._path else None
         data = msgpack.packb(plain | ({"stamped": True} if stamp else {}))
         digest = _digest(data)
@@ -211,8 +209,6 @@ class AcceptorFile:
             plain = msgpack.unpackb(data, strict_map_key=False)
             if plain.get("run_id") != self._run_id:
                 return None
-            if (level := plain.get("level", FIRST_LEVEL)) > self._newest_level:
-                raise AcceptorNewerError(what_to_install(self._newest_level, level))
             if (found := plain.get("format", 1)) > FORMAT:
                 raise AcceptorNewerError(f"a later release of Tessera has written {path}. Install that one again")
             if found not in (FORMAT, WHOLE_FORMAT):

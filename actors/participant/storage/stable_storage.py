@@ -27,7 +27,6 @@ from actors.run_events.storage import (
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.leader_messages import Heartbeat
 from actors.steps.consensus.messages import Accept, Accepted, Decided, Endorsed, Prepare, Promise
-from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.storage.atomic_file import atomic_write
 
 ACCEPTOR = "vote"
@@ -60,7 +59,6 @@ class StableStorage:
         name: of the participant.
         report: called with events for the user.
         first_timeline: of the run. What an earlier one has left is deleted.
-        newest_level: of this release.
         notices_copies: whether people restore and move the folder, as they do in a hosted run.
     """
 
@@ -71,7 +69,6 @@ class StableStorage:
         name: str,
         report: Callable[[RunEvent], None],
         first_timeline: int = 0,
-        newest_level: int = NEWEST_LEVEL,
         *,
         notices_copies: bool = False,
     ) -> None:
@@ -79,7 +76,7 @@ class StableStorage:
         self._report = report
         self._acceptor = None
         if folder is not None:
-            self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id, newest_level, stamps=notices_copies)
+            self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id, stamps=notices_copies)
         self._began = folder / BEGAN if folder is not None else None
         self._begun = self._reported = False
         self._unsaved: AcceptorState | None = None

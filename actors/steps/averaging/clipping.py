@@ -95,8 +95,6 @@ class ClippedAllReduce(AllReduce):
     Args:
         counted: the parts. A listener may own chunks, but not on a grid.
         probes: whether this replica sends its first window although it only listens.
-        skips_idle: whether owners and rounding are independent of the listeners that add nothing. Those may leave
-            while the attempt goes on, so replicas begin it with different groups.
         sites: the replicas of each site. The first one gets the sums from outside, and passes them on to the others.
     """
 
@@ -105,7 +103,6 @@ class ClippedAllReduce(AllReduce):
         *given: Any,
         counted: CountedParts,
         probes: bool = False,
-        skips_idle: bool = False,
         sites: Sequence[Sequence[str]] = (),
         **named: Any,
     ) -> None:
@@ -123,7 +120,9 @@ class ClippedAllReduce(AllReduce):
         weights = dict(zip(self._group, self._weights, strict=False))
         self._listeners_add = any(weight and not counted.counts[peer] for peer, weight in weights.items())
         self._active = self._group
-        if skips_idle and weights and self._grid is None:
+        if weights and self._grid is None:
+            # Listeners that add nothing may leave while the attempt goes on, so replicas begin it with different
+            # groups. Owners and rounding must not depend on them.
             self._active = tuple(peer for peer, weight in weights.items() if weight or counted.counts[peer])
             self._weights = tuple(weights[peer] for peer in self._active)
         if self._me in self._active:

@@ -18,13 +18,11 @@ from functools import cached_property, lru_cache
 from itertools import accumulate
 from operator import mul
 
-from actors.steps.consensus.flow_orders import CROWD_LEVEL, MOST_FLOWING_PARTS
+from actors.steps.consensus.flow_orders import MOST_FLOWING_PARTS
 from actors.steps.core.step_state import StepContext
 
 LINK_SHARE = 3 / 8
 """The fraction of a participant's links, for averaging. The others are for microbatches, orders and gossip."""
-SEATING_LEVEL = 12
-"""The level of the protocol from which an order's weights say who is left over."""
 
 
 @dataclass(frozen=True)
@@ -91,7 +89,7 @@ def grid_of(context: StepContext, replicas: int) -> Grid | None:
 
 def flowing_grid_of(context: StepContext, parts: int) -> Grid | None:
     """Return the same for a flowing round. Only a single level has holders that add, checked sums and a trace."""
-    if context.decision.level >= CROWD_LEVEL and parts <= MOST_FLOWING_PARTS:
+    if parts <= MOST_FLOWING_PARTS:
         return None
     return grid_of(context, parts)
 
@@ -114,8 +112,8 @@ def seated(
             return tuple(group), None
         return (*places, *sorted(listeners)), replace(grid, replicas=len(group))
     grid = grid_of(context, len(group))
-    if grid is None or context.decision.level < SEATING_LEVEL:
-        return tuple(group), grid
+    if grid is None:
+        return tuple(group), None
     return with_left_over(grid, group, weights)
 
 

@@ -198,7 +198,6 @@ class Twin(Part):
         place = context.place(order.index)
         given = task.payloads[GIVEN]
         request = Recompute(0, *place, given, task.tensors(SENT), *gradients, order.seed, common)
-        request = replace(request, skips_not_finite=context.tests_values)
         self._request(
             task, replace(request, given_digest=task.answers[False].inputs[0]) if order.stage == 0 else request
         )

@@ -14,15 +14,13 @@ from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.core.founders import founders_among
 from actors.steps.core.step_state import StepContext
 
-OWN_LOSSES_LEVEL = 16
-"""From this protocol level on, the last stage tells the leader its losses in exact rounds, too."""
 MAX_DEVIATION = 0.25
 """Where contributors may serve the last stage, their mean loss is believed within this share of the founders'."""
 
 
 def tells_own_losses(context: StepContext) -> bool:
     """Whether the leader of an exact round takes losses from the last stage instead of the origins."""
-    return bool(context.decision.contributors) and context.decision.level >= OWN_LOSSES_LEVEL
+    return bool(context.decision.contributors)
 
 
 def loss_sums(context: StepContext, order: StartAveraging, counted: Mapping[int, float]) -> tuple[float, ...]:

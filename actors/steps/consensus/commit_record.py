@@ -15,10 +15,6 @@ from sharding.plan.pairs import NO_TALLY, PairTally
 
 MAX_SLICES = 512
 """The most slices of a timeline."""
-ATTENTION_LOGIT_LEVEL = 13
-"""From this level on, reports and records may have the largest attention logit."""
-FAULTS_LEVEL = 16
-"""From this level on, commits carry the record of faults."""
 
 
 @dataclass(frozen=True)
@@ -114,7 +110,7 @@ class StepProfile:
     """The same for tensors on their way to it."""
 
     def without_directions(self) -> StepProfile:
-        """Return it without the fields that level 15 has added."""
+        """Return it without the figures of each direction, which only flowing rounds use."""
         return replace(self, down_bytes_per_s=0.0, sending=0.0, receiving=0.0)
 
     @property

@@ -11,8 +11,6 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-OPEN_LEVEL = 12
-"""Open runs and changes of settings need this level of the protocol."""
 SITE = "site-"
 _MACHINE = re.compile(r"(door[0-9]*)_(.+)-([0-9]{1,9})-([0-9a-f]{4})")
 

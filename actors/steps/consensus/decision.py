@@ -10,13 +10,13 @@ from functools import cached_property, partial
 from itertools import compress
 from operator import lt
 
+from actors.migrations.levels import FIRST_LEVEL, LevelOrder, is_released_level
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.contributors import contributors_of
 from actors.steps.consensus.details import Details, summary
 from actors.steps.consensus.evidence import Evidence
-from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable
 from actors.steps.consensus.roster import Roster, RosterChange
@@ -26,7 +26,6 @@ from actors.steps.schema.digest import digest
 from actors.steps.schema.message import ADDED
 from actors.steps.schema.packed_work import PackedWork
 from actors.steps.schema.size import size_of
-from actors.transport.wire.levels import FIRST_LEVEL
 from checkpoint.format.best_step import BestStep
 from checkpoint.format.holdings import Holding, Holdings
 from sharding.plan.steering import Change
@@ -167,9 +166,8 @@ class Decision:
     """Whether the decision was read from a file of a release whose voters signed all fields at once. It always travels
     whole."""
     level: int = field(default=FIRST_LEVEL, metadata=ADDED)
-    """The level of the protocol from the next slot on. It fixes what members send, sign, store and compute."""
+    """This and the next field are signed, and have no effect; see `actors.migrations.levels`."""
     level_order: LevelOrder | None = field(default=None, metadata=ADDED)
-    """The order to raise the level. Only the decision that raises the level has it."""
     best: BestStep | None = field(default=None, metadata=ADDED)
     """The step with the lowest validation loss, with `train.keep_best` or `train.patience`; see `best_rules.py`."""
     pardons: tuple[Pardon, ...] = field(default=(), metadata=ADDED)
@@ -200,7 +198,7 @@ class Decision:
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""
-        if len(self.losses) > _MAX_LOSS_BYTES:
+        if len(self.losses) > _MAX_LOSS_BYTES or not is_released_level(self.level, self.level_order):
             return False
         peers = self.roster.each("members", "peer_id")
         ordered = all(map(lt, peers, peers[1:]))

@@ -6,12 +6,6 @@ from dataclasses import dataclass, field
 
 from actors.steps.schema.message import ADDED
 
-FLOWING_LEVEL = 13
-"""The level of the protocol from which rounds can flow."""
-CROWD_LEVEL = 14
-"""From this level on, sums are checked, a codec's sums are handed on, and larger stages average without a grid."""
-LINKS_LEVEL = 15
-"""From this level on, both directions of a link count, and so does the link that the machines of a site share."""
 MOST_FLOWING_PARTS = 48
 """Up to this many parts are averaged on a single level."""
 MOST_STAGE_SEATS = 42

@@ -33,10 +33,6 @@ class Heartbeat(SlotMessage):
     """Another member should lead: it may reach members that this leader misses."""
 
 
-AWAITED_LEVEL = 17
-"""The first level with `LabsAwaited`."""
-
-
 @dataclass(frozen=True)
 class LabsAwaited(Message):
     """From the paused leader of a club of labs to all who are here, with each heartbeat: what the run lacks.

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.pardon import Pardon
 from actors.steps.schema.message import AskingMessage, Message, SlotMessage
 
@@ -109,13 +108,6 @@ class Abort(Message):
 
 
 @dataclass(frozen=True)
-class RaiseLevel(Message):
-    """From a participant of the run's owner, to the voters: go on at the next level when all members speak it."""
-
-    order: LevelOrder
-
-
-@dataclass(frozen=True)
 class GrantPardon(Message):
     """From a participant of the run's owner, to the voters: lift a conviction."""
 
@@ -127,12 +119,3 @@ class ChangeSettings(Message):
     """From a participant of the run's owner, to the voters: go on with other settings after this round."""
 
     order: ChangeOrder
-
-
-@dataclass(frozen=True)
-class LevelNeeded(Message):
-    """To a participant whose release does not speak the run's level. Its fields never change."""
-
-    is_direct = True
-
-    level: int

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-PARDONS_LEVEL = 11
 MAX_PARDONED = 64
 """Every decision has the newest pardon of each member, so their number is limited."""
 

@@ -56,8 +56,6 @@ class RunShape:
     liars: int = 0
     interval: int = 1
     """Steps of a round at most."""
-    packs: bool = True
-    """Whether long rounds are packed, as they are from level 12 on."""
 
     def largest_message(self, name_lengths: Iterable[int], remembered: Size) -> Size:
         """Return the bounds for members with such names, and this much more in a decision."""
@@ -70,7 +68,7 @@ class RunShape:
             work = Size(self.microbatches * self.interval // 8) * len(lengths)
             losses = Size(9, 1) * (self.interval + self.validation_microbatches)
             packed_own = COUNTED * self.microbatches + PLAIN_WORK + losses
-            if self.packs and (PACKED_WORK + packed_own).nbytes < (work + own).nbytes:  # else packing keeps within both
+            if (PACKED_WORK + packed_own).nbytes < (work + own).nbytes:  # else packing keeps within both
                 work = PACKED_WORK
                 own = packed_own
             counted = work + Size(80, 1) * len(lengths) + Size(96, 2) * self.stages + Size(18, 2) * self.interval

@@ -59,8 +59,6 @@ class Recompute:
     """With a little noise, as another machine's rounding adds."""
     given_digest: bytes = b""
     """The hash that token ids from the corpus must have, if any. Else the results are no numbers."""
-    skips_not_finite: bool = False
-    """Whether a claimed result that is not finite is left unjudged, because its receiver has refused it."""
 
 
 @dataclass(frozen=True)

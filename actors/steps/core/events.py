@@ -339,8 +339,6 @@ class PeerUp:
     """The `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any."""
     group: str = ""
     """The site or delegate in its certificate; empty for none."""
-    level: int = 0
-    """The newest level that its release speaks; 0 if that is not known."""
 
 
 @dataclass(frozen=True)

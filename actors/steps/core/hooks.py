@@ -63,9 +63,6 @@ class Hooks:
     def peer_lost(self, peer: str) -> None:
         """A peer cannot be reached any more."""
 
-    def peer_unfit(self, peer: str) -> None:
-        """A peer is connected whose release does not speak the run's level."""
-
     def peer_forgotten(self, peer: str) -> None:
         """A peer has been gone for long: drop what is kept about it."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.pardon import MAX_PARDONED, PARDONS_LEVEL, Pardon
+from actors.steps.consensus.pardon import MAX_PARDONED, Pardon
 from actors.steps.core.step_state import StepContext
 
 
@@ -11,8 +11,7 @@ def is_valid(context: StepContext, pardon: Pardon) -> bool:
     """Whether the owner has signed a pardon for a conviction that stands. One that was used before does not count."""
     known = context.decision
     return (
-        known.level >= PARDONS_LEVEL
-        and pardon.peer in known.convicted
+        pardon.peer in known.convicted
         and known.pardoned_until(pardon.peer) < pardon.step_id <= context.step_id
         and len(pardons_with(known, pardon)) <= MAX_PARDONED
         and context.is_owners(pardon.text(context.setup.run_id), pardon.signature)

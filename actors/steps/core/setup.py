@@ -13,7 +13,6 @@ from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committee import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
 from actors.steps.core.arrays import CHUNK, SMALLEST, SMALLEST_OFFLOADED
-from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
 from checkpoint.states.snapshot_folder import MAX_ROUNDS
@@ -157,9 +156,6 @@ class StepSetup(StepSections):
     """See `MeshConfig.hands_over`."""
     awaits_disks: bool = field(default=False, kw_only=True)
     """See `MeshConfig.labs`. Members need not agree on it: it only decides what a leader proposes."""
-    newest_level: int = NEWEST_LEVEL
-    """The newest protocol level of this release. What a participant sends and computes depends only on
-    `Decision.level`."""
     trains: bool = True
     """Whether the run trains. False in a run that only answers requests: its leaders decide changes of view, and plan
     no step."""

@@ -8,13 +8,9 @@ as often as `train.max_spike_rollbacks` allows.
 from __future__ import annotations
 
 from actors.steps.consensus.change_order import MAX_CHANGES, MAX_SETTINGS_BYTES, ChangeOrder
-from actors.steps.consensus.contributors import OPEN_LEVEL
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.step_state import StepContext
 from sharding.plan.steering import GO_BACK, Change, moved_to
-
-CLUB_LEVEL = 16
-"""The first level at which a club's run can be steered."""
 
 
 def why_not_steerable(context: StepContext) -> str:
@@ -24,9 +20,6 @@ def why_not_steerable(context: StepContext) -> str:
         return "only a run that trains with train.objective=next-token can be steered"
     if context.view.number <= 0 or context.step <= max(setup.codec_steps.calibrating, default=-1):
         return "it has not begun to train yet"
-    level = CLUB_LEVEL if setup.hosted else OPEN_LEVEL
-    if context.decision.level < level:
-        return f"that needs level {level}: see `tessera upgrade`"
     if context.step >= context.last_step:
         return "it has trained its last step"
     if len(context.decision.changes) >= MAX_CHANGES:

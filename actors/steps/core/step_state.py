@@ -16,9 +16,8 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
 from actors.steps.consensus.evidence import Evidence
-from actors.steps.consensus.flow_orders import FLOWING_LEVEL, FlowState
+from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import ReadyToCommit
-from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.pardon import Pardon
@@ -40,7 +39,6 @@ from actors.steps.core.shard_jobs import Payload, Purpose
 from actors.steps.core.spikes import LossHistory
 from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.schema.bitmap import has_bit
-from actors.steps.schema.packed_work import PACKING_LEVEL
 from checkpoint.format.best_step import BestStep
 
 T = TypeVar("T")
@@ -49,10 +47,6 @@ LARGE_ANSWER_BYTES = 16 << 10
 """An answer of this size is not repeated at once. A newcomer asks everybody again whenever one of its links forms."""
 MAX_GONE = 256
 """Participants that are remembered after they have gone. What decisions say about them stays: see `room.py`."""
-RESUMING_LEVEL = 12
-"""The level of the protocol from which large rounds outlast losses."""
-FINITE_LEVEL = 13
-"""The level from which a value that is not finite stops where it arises."""
 MAX_REASON = 2000
 """Characters of the reason for the end of a run that others are told."""
 
@@ -144,8 +138,6 @@ class KnownPeers:
     """In a large mesh: peer -> when its link has formed or brought a message of its own, if that was lately."""
     groups: dict[str, str] = field(default_factory=dict)
     """The site or delegate in each certificate that was seen; empty for none."""
-    levels: dict[str, int] = field(default_factory=dict)
-    """See `PeerUp`."""
     heard_at: dict[str, float] = field(default_factory=dict, kw_only=True)
     """Reachable peer -> when its last message has come."""
 
@@ -154,7 +146,6 @@ class KnownPeers:
         for known in (self.capacities, self.gone, self.names, self.tickets, self.generations, self.stores):
             known.pop(peer, None)
         self.groups.pop(peer, None)
-        self.levels.pop(peer, None)
 
     def holder(self, peer: str) -> str:
         """Return who speaks through a peer: one ticket, a group of them or a delegate can bring several keys."""
@@ -310,8 +301,6 @@ class StepContext:
     """Member -> a step in which other replicas have disagreed with it, and those. Written by `Disputes`."""
     unwrapped: deque[tuple[str, object]] = field(default_factory=deque)
     """Messages that an envelope has brought, with their authors; handled within the same event."""
-    level_order: LevelOrder | None = None
-    """The owner's order that no decision has followed yet. Written by `Upgrades`."""
     pardon: Pardon | None = None
     """The owner's pardon that no decision has granted yet. Written by `Convictions`."""
     change_order: ChangeOrder | None = field(default=None, kw_only=True)
@@ -348,18 +337,13 @@ class StepContext:
         return bool(self.view.committee) or self.is_large
 
     @property
-    def tests_values(self) -> bool:
-        """Whether members hold back values that are not finite. Earlier levels have no message to report that."""
-        return self.decision.level >= FINITE_LEVEL
-
-    @property
     def outlasts_losses(self) -> bool:
         """Whether the round under way goes on around a lost member, as it must where somebody is always leaving.
 
         All replicas then share its microbatches, and averages resume. Both rest on the leader's word. Preference tuning
         keeps state for each microbatch at its replica.
         """
-        is_able = self.decision.level >= RESUMING_LEVEL and not self.view.tolerated and not self.setup.train.has_pairs
+        is_able = not self.view.tolerated and not self.setup.train.has_pairs
         return self.is_large and is_able and self.step >= 0 and self.is_local(self.step)
 
     @property
@@ -371,7 +355,7 @@ class StepContext:
         setup = self.setup
         if not setup.has_flowing_rounds or not setup.trains or setup.hosted:
             return False
-        return self.decision.level >= FLOWING_LEVEL and self.step >= 0 and self.is_local(self.step)
+        return self.step >= 0 and self.is_local(self.step)
 
     def is_among(self, members: bytes) -> bool:
         """Whether a bitmap of the view's members has this participant."""
@@ -470,14 +454,13 @@ class StepContext:
         """Says what fits into the messages of this run."""
         setup = self.setup
         interval = setup.averaging.interval
-        packs = self.decision.level >= PACKING_LEVEL or self.view.number == 0  # the first decision sets the level
-        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars, interval, packs)
+        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars, interval)
 
     def packs_work(self, plain_bytes: int) -> bool:
         """Whether microbatches of the round under way travel as `PackedWork`, if they would else take this many
         bytes."""
         is_long = plain_bytes > (self.setup.plain_work_bytes if self.setup.few else 0)
-        return is_long and self.decision.level >= PACKING_LEVEL and self.step >= 0 and self.is_local(self.step)
+        return is_long and self.step >= 0 and self.is_local(self.step)
 
     @property
     def last_stage(self) -> int:

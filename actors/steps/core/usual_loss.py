@@ -1,7 +1,7 @@
 """Keeps the losses by which a spike is recognised through new leaders, restarts, rollbacks and resumes. Pure functions.
 
 Each commit's decision carries them, so whoever leads next has them. A manifest has those before its commit, and the
-launcher passes them to the run that resumes it. Below `LOSSES_LEVEL`, a member knows only those that it has seen.
+launcher passes them to the run that resumes it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from actors.steps.core.spikes import KEPT, LossHistory
 from actors.steps.core.step_state import StepContext
 from sharding.plan.steering import MIX
 
-LOSSES_LEVEL = 17
 _EARLIER_SAVES = 3
 """The snapshots, and the checkpoints, before which the losses stay. A run keeps this many of each by default."""
 
@@ -32,7 +31,7 @@ def losses_before(context: StepContext, commit: int) -> LossHistory:
 
 def losses_after(context: StepContext, record: CommitRecord) -> bytes:
     """Return `Decision.losses` for the commit of the step under way."""
-    if not context.setup.train.max_spike_rollbacks or context.decision.level < LOSSES_LEVEL:
+    if not context.setup.train.max_spike_rollbacks:
         return b""
     history = losses_before(context, context.step)
     remember(context, history, record)

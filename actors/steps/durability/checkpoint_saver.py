@@ -30,7 +30,6 @@ from actors.run_events.checkpoints import (
     StoreFailed,
 )
 from actors.steps.consensus.decision import NO_CHECKPOINT
-from actors.steps.consensus.flow_orders import CROWD_LEVEL
 from actors.steps.core import effects, events
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.named_manifests import known_manifests
@@ -202,7 +201,7 @@ class CheckpointSaver(Part):
         else:
             self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
             is_held = context.setup.spares_disks and context.setup.layout.holders_of(context.me.stage)
-            self._due.moments = not (is_held and context.decision.level >= CROWD_LEVEL)
+            self._due.moments = not is_held
 
     def save_now(self) -> None:
         """Write a checkpoint of the newest commit, unless one was due anyway. All members must know the same view."""

@@ -7,7 +7,7 @@ reads it for the door and for people.
 The record itself is shared state: `core/fault_kinds.py` lists the faults, `core/fault_record.py` turns repeated ones
 into suspensions, and `core/statements.py` keeps what waits for a second witness.
 
-From protocol level 16 on, commits carry up to 64 entries of the record, which thus outlast leaders. Only the record
+Commits carry up to 64 entries of the record, which thus outlast leaders. Only the record
 suspends. The other memories steer work, and none of them is stored:
 
 - `FaultRecord` has faults, suspensions, and whose values were not finite, for 20 rounds after the last fault or

@@ -23,7 +23,6 @@ from collections.abc import Iterable
 
 from actors.run_events.flow import WorkLeftOut
 from actors.run_events.planning import MemberSuspended
-from actors.steps.consensus.commit_record import FAULTS_LEVEL
 from actors.steps.consensus.contributors import public_name
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import counts_against, is_contributor
@@ -145,6 +144,5 @@ def enter_glitch(context: StepContext, peer: str) -> None:
 def tell(context: StepContext, peer: str, reason: str) -> None:
     """Tell the run's owner and a member's owner why its work does not count."""
     context.notify(WorkLeftOut(context.step, context.name(peer), reason))
-    is_understood = context.setup.has_flowing_rounds or context.decision.level >= FAULTS_LEVEL
-    if is_understood and peer != context.me.peer_id and peer in context.peers.reachable:
+    if peer != context.me.peer_id and peer in context.peers.reachable:
         context.send(peer, LeftOut(context.step, reason))

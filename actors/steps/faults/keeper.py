@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from actors.run_events.flow import WorkResumed
-from actors.steps.consensus.commit_record import FAULTS_LEVEL, CommitRecord
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part
@@ -19,8 +19,6 @@ MAX_DETAIL = 100
 def with_faults(context: StepContext, record: CommitRecord) -> CommitRecord:
     """Return a commit's record with the entries of contributors, for later leaders, the door and the page."""
     enter_unconfirmed(context)
-    if context.decision.level < FAULTS_LEVEL:
-        return record
     return replace(record, faults=context.faults.published(context.decision.contributors, context.name))
 
 

@@ -11,7 +11,6 @@ from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import ProvenDecision, Vote
 from actors.steps.consensus.timeline import rollback_error
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.level_rules import level_error
 from actors.steps.core.pardon_rules import pardons_error
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.stage_assignment import assignments_error, groups_error, tickets_error
@@ -27,7 +26,7 @@ class PaxosAcceptor(Part):
     """This member's vote: promises to follow a leader, and accepts or refuses what that leader proposes.
 
     The dispatcher gives it `Prepare` and `Accept` messages of the present slot. Beyond the rules of Paxos, it checks a
-    proposal against the last decision: rollbacks, assignments, tickets, removals and the protocol level. A forbidden
+    proposal against the last decision: rollbacks, assignments, tickets and removals. A forbidden
     proposal gets no answer, and the user is told why, once.
 
     Promises and votes are kept in `context.paxos`. `StepProtocol.handle` saves them before the answer is sent, so a
@@ -138,7 +137,7 @@ class PaxosAcceptor(Part):
         wrong = wrong or tickets_error(known.tickets, decision.tickets) or groups_error(context.setup, known, decision)
         members = [member.peer_id for member in decision.members]
         wrong = wrong or removals_error(context, known.liars_removed, decision.liars_removed, members)
-        wrong = wrong or convictions_error(context.proofs, known, decision) or level_error(context, decision)
+        wrong = wrong or convictions_error(context.proofs, known, decision)
         wrong = wrong or pardons_error(context, decision) or changes_error(context, decision)
         if not wrong and peer in context.evidence:  # its successor repeats what may have been decided
             return "the work of its leader is proven wrong"

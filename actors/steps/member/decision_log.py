@@ -11,7 +11,6 @@ from actors.run_events.run_end import LessonLearned, StoppedEarly
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.messages import Accepted, Decided, DecisionRequest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.effects import Committed, DecisionTaken, Finished, ServeStage
@@ -24,7 +23,6 @@ from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
 from actors.steps.planning.commit_proposal import with_own_part
 from actors.steps.rounds.choice import kind_of
-from actors.transport.wire.levels import what_to_install
 
 
 class DecisionLog(Part):
@@ -125,9 +123,6 @@ class DecisionLog(Part):
         if not (is_checked or decision.is_plausible(context.setup.stages)) or earlier:
             context.ignore("an impossible decision")
             return
-        if decision.level > (own := context.setup.newest_level):
-            context.fail(what_to_install(own, decision.level), alone=True, tell=False)
-            return
         if context.finished or not context.paxos.on_decided(decision):
             return
         if decision.changes != known.changes:
@@ -184,7 +179,7 @@ class DecisionLog(Part):
         rates = {by_name[name]: one.up_bytes_per_s for name, one in profiles if name in by_name}
         idle = {peer for name, peer in by_name.items() if peer in decision.contributors and not record.work.get(name)}
         context.speeds.learn_uplinks(rates, idle)
-        if record.flows and decision.level >= LINKS_LEVEL:
+        if record.flows:
             rates = {by_name[name]: one.down_bytes_per_s for name, one in profiles if name in by_name}
             context.speeds.learn_downlinks({peer: rate for peer, rate in rates.items() if peer not in idle})
         self._report(decision)

@@ -8,8 +8,7 @@ from functools import partial
 
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.claims.losses import loss_sums
-from actors.steps.consensus.commit_record import ATTENTION_LOGIT_LEVEL, StepProfile, Traffic
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
+from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.leader_messages import (
     Heartbeat,
     Plan,
@@ -205,7 +204,7 @@ class PlanFollower(Part):
         order = self._averaging.order
         if order is None or event.step != self._context.step or not self._averaging.awaits(event.number):
             return
-        if self._context.tests_values and not event.is_finite:
+        if not event.is_finite:
             self._worker.reset()
             self._context.everyone.glitched()
             return
@@ -280,7 +279,7 @@ class PlanFollower(Part):
             speed, traffic, profile = earlier.tokens_per_s, earlier.traffic, earlier.profile  # no record has them yet
         else:
             speed, traffic, profile = worker.measure(), self._traffic(), self._profile()
-        if context.decision.level < LINKS_LEVEL or order.flow is None:
+        if order.flow is None:
             profile = profile.without_directions()
         report = ReadyToCommit(
             slot=order.slot,
@@ -300,7 +299,7 @@ class PlanFollower(Part):
             tally=worker.tally,
             snapshots=context.rollback_candidates if order.signed else (),
             sketches=self._averaging.sketches(order, digest),
-            attention_logit=worker.attention_logit if context.decision.level >= ATTENTION_LOGIT_LEVEL else 0.0,
+            attention_logit=worker.attention_logit,
             loss_sums=loss_sums(context, order, worker.counted),
             probed_by=self._averaging.probed_by,
         )

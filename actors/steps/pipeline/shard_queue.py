@@ -37,9 +37,7 @@ class ShardQueue:
     def add(self, kind: JobKind, index: int, purpose: Purpose, payload: Payload, *, counts: bool = True) -> int:
         """Queue a job for a microbatch that is numbered through the round; return the job's number."""
         number = next(self._numbers)
-        job = Job(
-            kind, *self._context.place(index, purpose), purpose, payload, number, counts, self._context.tests_values
-        )
+        job = Job(kind, *self._context.place(index, purpose), purpose, payload, number, counts, tests_values=True)
         if kind is JobKind.WEIGHTS:
             self._weights.append(job)
         else:

@@ -8,10 +8,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
 
+from actors.migrations.levels import LAST_LEVEL
 from actors.steps.consensus.commit_record import CommitRecord, LocalSteps, StepProfile
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import MAX_PROFILES
 from actors.steps.core.arrays import same_squares
@@ -82,7 +82,7 @@ def step_decision(
         groups=decision.groups,
         held_before=decision.held_before,
         above_share=decision.above_share,
-        level=decision.level,
+        level=LAST_LEVEL,
         best=best_of_record(context, record, next_commit, is_saved=is_saved),
         losses=losses_after(context, record),
     )
@@ -194,8 +194,6 @@ def commit_record(
     trains = bool(losses)
     by_name = {context.name(peer): report for peer, report in prepared.items()}
     profiles = _highest_loads({name: report.profile for name, report in by_name.items()}, _site_witnesses(context))
-    if context.decision.level < LINKS_LEVEL:  # a stranger may send these, and older voters could not read the record
-        profiles = {name: one.without_directions() for name, one in profiles.items()}
     boundary: Counter[int] = Counter()
     for report in by_name.values():
         boundary.update(report.traffic.boundary)
@@ -267,7 +265,7 @@ def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> Com
 
 def _site_witnesses(context: StepContext) -> set[str]:
     """Return the names of the members whose profiles show whether the lab's link is full, however low their load."""
-    if not context.setup.has_flowing_rounds or context.decision.level < LINKS_LEVEL:
+    if not context.setup.has_flowing_rounds:
         return set()
     return set(map(context.name, founders_among(context, context.view.peers)))
 

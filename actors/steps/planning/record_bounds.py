@@ -8,7 +8,7 @@ from actors.steps.consensus.commit_record import MAX_SLICES, SUMMED, CommitRecor
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.bitmap import is_below
-from actors.steps.schema.packed_work import PACKING_LEVEL, PackedWork
+from actors.steps.schema.packed_work import PackedWork
 
 MAX_COUNT = 2**48
 """Bytes that a participant sends in a step, and its tokens/s. The sum over all participants fits 64 bits."""
@@ -60,9 +60,9 @@ def is_round(context: StepContext, record: CommitRecord) -> bool:
 
 
 def is_packed_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
-    """Whether this can be the work of this many steps, at the run's level."""
+    """Whether this can be the work of this many steps."""
     setup = context.setup
-    return context.decision.level >= PACKING_LEVEL and packed.fits(steps, setup.num_microbatches, setup.stages)
+    return packed.fits(steps, setup.num_microbatches, setup.stages)
 
 
 def _names_workers(context: StepContext, record: CommitRecord, local: LocalSteps) -> bool:

@@ -18,7 +18,7 @@ from actors.steps.core.round_bounds import planned_length
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, others_have_store
 from actors.steps.planning.member_reports import MemberReports
-from actors.steps.schema.packed_work import PACKING_LEVEL, added_bytes
+from actors.steps.schema.packed_work import added_bytes
 
 FULL = 0.5
 """The share of its room at which a round ends. The rest is for what is repeated after a loss, and for newcomers."""
@@ -131,7 +131,7 @@ class RoundProgress:
         """Whether the round should end after its complete steps, since their routes fill half of their room."""
         context = self._context
         stages = range(context.setup.stages)
-        if context.decision.level < PACKING_LEVEL or len(stages) * context.most_microbatches <= SURELY_FITS:
+        if len(stages) * context.most_microbatches <= SURELY_FITS:
             return False
         numbers = {one.peer_id: n for stage in stages for n, one in enumerate(context.view.replicas(stage), 1)}
         holders = self._member_reports.counted.holders

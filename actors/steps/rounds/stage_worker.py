@@ -234,7 +234,7 @@ class StageWorker(Part):
             context.ignore("a gradient that its sender has not signed")
             return
         context.timeouts.done(context.now, ("hop", *key), self._depth())
-        if context.tests_values and not math.isfinite(message.loss):
+        if not math.isfinite(message.loss):
             self._refuse(entry.message, JobKind.BACKWARD)
             return
         entry.loss = message.loss

@@ -17,8 +17,6 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-PACKING_LEVEL = 12
-"""The level of the protocol from which long rounds are packed."""
 MAX_CELLS = 1 << 22
 """Stages times microbatches of a round. The leader needs about 100 bytes of memory for each."""
 MAX_BYTE_NAMES = 127

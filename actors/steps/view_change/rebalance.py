@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from statistics import median_low
 
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.founders import founders_among, is_contributor, is_last_founder
 from actors.steps.core.pipeline_rates import carried_speeds
 from actors.steps.core.site_load import Worker, crossings, link_of
@@ -108,7 +107,7 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
-    min_gain = OPEN_GAIN if setup.layout.has_holders and _weighs_whole_run(context) else MIN_GAIN
+    min_gain = OPEN_GAIN if setup.layout.has_holders and setup.has_flowing_rounds else MIN_GAIN
     if slowest in context.decision.reserved:
         min_gain = RESERVED_GAIN
     if best_move(speeds, {member.peer_id: (slowest,) for member in members}, min_gain) is None:
@@ -160,7 +159,7 @@ def founder_move(
     move = next(placement.moves_to(slowest, stages, 1 / LACKING), None)
     if spent:
         return move
-    weighs_run = _weighs_whole_run(context)
+    weighs_run = setup.has_flowing_rounds
     if weighs_run and move is not None and not placement.gains_with(move):
         move = None
     for target, since in sorted(context.times.holder_missed_at.items()):
@@ -173,10 +172,6 @@ def founder_move(
         returns = placement.moves_to(target, helped, 0.0 if is_settled else CARRIED)
         move = move or next((one for one in returns if not is_settled or placement.can_spare(one)), None)
     return move
-
-
-def _weighs_whole_run(context: StepContext) -> bool:
-    return context.setup.has_flowing_rounds and context.decision.level >= LINKS_LEVEL
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from actors.steps.consensus.decision import Decision, MemberReport
-from actors.steps.consensus.leader_messages import AWAITED_LEVEL, LabsAwaited
+from actors.steps.consensus.leader_messages import LabsAwaited
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.absent_labs import awaited_disks, awaited_for_checkpoint, lab_names
@@ -120,7 +120,7 @@ class ReturningLabs(ReturningStages):
         return NoRollback("; ".join(waits))
 
     def tell_awaited(self, member_reports: MemberReports, admission_queue: AdmissionQueue) -> None:
-        """Name the absent labs. Below the level of that message, only the leader's own job learns them."""
+        """Name the absent labs."""
         context = self._context
         if not member_reports.missing_stages():
             return
@@ -128,7 +128,7 @@ class ReturningLabs(ReturningStages):
         disks = {stage: peers for stage, peers in (self._disks or {}).items() if here.isdisjoint(peers)}
         for_checkpoint = awaited_for_checkpoint(context, _all_reports(member_reports, admission_queue), admission_queue)
         if disks or for_checkpoint or self._disks == {}:
-            for peer in sorted(here if context.decision.level >= AWAITED_LEVEL else {context.me.peer_id}):
+            for peer in sorted(here):
                 context.send(peer, LabsAwaited(disks, for_checkpoint))
 
 

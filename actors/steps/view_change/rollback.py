@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
+from actors.migrations.levels import LAST_LEVEL
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit
@@ -254,6 +255,7 @@ def rollback_to(
         receipts={},
         omitted_details=b"",
         evidence=(),
+        level=LAST_LEVEL,
         level_order=None,
         changes=changes_at(context, commit),
         codec_learns=True,

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from actors.migrations.levels import LAST_LEVEL
 from actors.run_events.base import RunEvent
 from actors.run_events.leadership import LiarRemoved
 from actors.run_events.planning import ReplicaMoved, ReplicaStandsIn, ReplicaSucceeds, StageAssigned
@@ -18,7 +19,6 @@ from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.flow_orders import MOST_STAGE_SEATS
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.founders import founders_among, is_contributor
-from actors.steps.core.level_rules import next_level
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.pardon_rules import pardons_with
 from actors.steps.core.stage_assignment import (
@@ -329,12 +329,11 @@ def next_view(
     spares = tuple(sorted(draft.spares))
     is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
     between_rounds = idle and not spent and not context.plan.routes
-    level, order = next_level(context, between_rounds=between_rounds)
     pardon = context.pardon if between_rounds or (idle and member_reports.missing_stages()) else None
     convicted = [peer for peer in decision.convicted if pardon is None or peer != pardon.peer]
     is_paused = idle and not member_reports.origins()  # a mix that nobody can read must not be final
     changes = next_changes(context) if between_rounds or is_paused else decision.changes
-    if is_same and changes == decision.changes and not (evidence or order or pardon or lacks_committee(context)):
+    if is_same and changes == decision.changes and not (evidence or pardon or lacks_committee(context)):
         return ViewChange(None, denied=denied)
     averages = decision.averages
     holders = decision.holders
@@ -368,8 +367,7 @@ def next_view(
         held_before=draft.shares.held_before,
         above_share=draft.shares.above_share,
         manifests=manifests_to_name(context),
-        level=level,
-        level_order=order,
+        level=LAST_LEVEL,
         best=decision.best,
         losses=decision.losses,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from actors.transport.connections.messages import FIRST_UPGRADABLE, Hello, Refusal
+from actors.transport.connections.messages import Hello, Refusal
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Peer
 
@@ -12,15 +12,10 @@ NOT_READY = "not-ready"
 """This participant does not know its members yet. The peer dials again, and no refusal is counted."""
 
 
-def understand_each_other(one: int, other: int) -> bool:
-    """Whether participants with these protocol versions can be in one run."""
-    return one == other or (abs(one - other) == 1 and min(one, other) >= FIRST_UPGRADABLE)
-
-
 def check_compatible(ours: Hello, theirs: Hello, peer_id: str) -> Refusal | None:
-    """Return a refusal if the peer has a distant protocol version or belongs to another run, otherwise None."""
+    """Return a refusal if the peer has another protocol or belongs to another run, otherwise None."""
     who = f"{theirs.name[:64]!r} ({peer_id[:8]})"
-    if not understand_each_other(ours.protocol, theirs.protocol):
+    if ours.protocol != theirs.protocol:
         their_version = f"protocol {theirs.protocol} (software {theirs.software[:32]})"
         our_version = f"protocol {ours.protocol} (software {ours.software})"
         return Refusal("wrong-version", f"{who} has {their_version}, {ours.name} has {our_version}")

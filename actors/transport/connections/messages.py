@@ -7,13 +7,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.transport.wire.levels import FIRST_LEVEL, NEWEST_LEVEL
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = NEWEST_LEVEL
-"""Releases with neighbouring versions have a level in common, so they connect."""
-FIRST_UPGRADABLE = FIRST_LEVEL
-"""Earlier versions work only with themselves: they fetch bytes by other messages."""
+PROTOCOL = 18
+"""Peers connect only if they name the same number. Raise it in each release that changes what they send or compute."""
 FIRST_WITH_STREAMS = 16
 """A link has parallel streams only if both its hellos name at least this version."""
 FIRST_WITH_RELAYED_STREAMS = 17

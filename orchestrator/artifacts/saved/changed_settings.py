@@ -14,7 +14,7 @@ from typing import Any
 from omegaconf import OmegaConf
 
 from actors.run_events.driver import SettingChanged
-from checkpoint.format.manifest import CHANGES, LEVEL, Manifest
+from checkpoint.format.manifest import CHANGES, Manifest
 from orchestrator.artifacts.saved import format_1
 from orchestrator.artifacts.saved.saved_tokenizer import advice
 from orchestrator.config.loading import as_dict
@@ -209,7 +209,7 @@ def has_earlier_invitation(config: RunConfig) -> bool:
     if not config.site.is_invited or config.checkpoint.is_of_club:  # its notice has the start
         return False
     with contextlib.suppress(OSError, ValueError, TypeError):  # reading the invitation says what is wrong with it
-        return LEVEL not in json.loads((config.site.folder / ROSTER).read_bytes())
+        return "level" not in json.loads((config.site.folder / ROSTER).read_bytes())
     return False
 
 

@@ -30,7 +30,7 @@ from orchestrator.run.control.run_connection import connect, is_other_owner, loa
 from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
-from orchestrator.run.participants.run_settings import for_level, shared_settings
+from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.secret_arguments import STANDARD_INPUT
 from orchestrator.run.participants.site_shares import site_group
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
@@ -120,7 +120,7 @@ def print_ticket(
         ticket = Ticket(
             connection.run_id,
             name,
-            for_level(settings, status.level),
+            settings,
             RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
             reachable_addresses(status, in_lan),
             chain_as_der(found.ca_pem),

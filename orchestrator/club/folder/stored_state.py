@@ -77,8 +77,6 @@ class StoredState:
     """Whether the host has given up the start of the notice's run."""
     is_removed: bool = False
     """Whether the club has removed this machine."""
-    outdated: tuple[str, ...] = ()
-    """The members whose release may lack the log. Only the host needs them."""
     revoked: tuple[str, ...] = ()
     """The names whose tickets the host has taken back. A club that has no log yet knows them from nowhere else."""
     misses_last_decision: bool = False

@@ -21,11 +21,11 @@ from typing import Any, Literal
 from pydantic import TypeAdapter
 
 from actors.membership.view import Member
+from actors.migrations.levels import LAST_LEVEL
 from actors.participant.storage.state_dir import CORRECTION, NOTICE
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.transport.security.identity import Owner, authority_id, is_signed
 from actors.transport.security.succession import Succession
-from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.format.hashing import digest
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter, begins_with, is_chain
@@ -124,8 +124,8 @@ class Notice:
     """The number of the version that answers requests; 0 during the first training run."""
     report: str = ""
     """The suffix that follows the run id in the name of the report's folder, so that each run has its own records."""
-    level: int = NEWEST_LEVEL
-    """The newest level of the protocol that the host has spoken when it wrote this."""
+    level: int = LAST_LEVEL
+    """The protocol level of the release that wrote it; see `actors.migrations.levels`."""
     charters: tuple[Charter, ...] = ()
     """The club's first charter and all that have followed it. There is none until its founders are known."""
     contacts: tuple[str, ...] = ()

@@ -48,10 +48,6 @@ from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.majority_cuts import share_lines
 from orchestrator.telemetry.incidents.incident import all_names
 
-_LEVEL = 17
-_RELEASE = "0.12.0"
-"""The first level of the protocol, and the first release, that can read `CutAnew`."""
-
 
 @dataclass(frozen=True)
 class CuttingAnew:
@@ -134,10 +130,6 @@ class CuttingAnew:
         if removed := sorted({people[seat.person] for seat in state.charter.removed if seat.person in people}):
             raise ConfigError(f"The trustees have removed {all_names(removed)}, which {sites} still lists.")
         labs.sort(key=lambda lab: person_group(lab.site.name) != person_group(self.training.name))  # as founders are
-        outdated = Governance(self.club).log.outdated(_LEVEL)
-        if outdated := [name for name in outdated if name == lab_of(name) and person_group(name) in people]:
-            release = f"Tessera {_RELEASE} or later"
-            raise ConfigError(f"No job of {all_names(outdated)} has been seen with {release}, which --cut-anew needs.")
         return labs
 
     def _invite(self, labs: Sequence[Lab], config: RunConfig, sites: str, use_by: int) -> None:

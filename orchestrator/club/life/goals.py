@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from actors.interface.serve_config import ServeConfig
-from actors.transport.wire.levels import NEWEST_LEVEL, speaks
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
 from orchestrator.club.folder.stored_state import StoredState
@@ -218,8 +217,7 @@ def _later_goal(
     is_same = (notice.answering, notice.versions, notice.relays) == (answering, versions, wish.relays)
     is_same &= notice.phase is Phase.SERVING and not needs_new_run(standing)
     is_same &= any(one.name == notice.host for one in notice.founders)  # else it could only join it, as a guest does
-    # A serving run at a level of the protocol that has ended is replaced, since nothing is lost by that.
-    if is_same and standing.has_begun and speaks(NEWEST_LEVEL, min(notice.level, NEWEST_LEVEL)):
+    if is_same and standing.has_begun:
         return Resume(note)
     report = f"{f'-v{answering}' if answering > 1 else ''}-serve"
     if is_same and not standing.has_decided:

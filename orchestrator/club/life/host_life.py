@@ -11,7 +11,6 @@ from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.life import events as life
 from orchestrator.club.life.goals import Goal, HostRequest, NoRoom, Refusal, Resume, needs_new_run, next_goal
-from orchestrator.club.log.club_log import upgrade_sentence
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.joining.role import RunEnded
 from orchestrator.telemetry.incidents.incident import names
@@ -272,8 +271,6 @@ class HostLife:
 
     def _wait(self, lack: Shortfall) -> list[life.Effect]:
         assert self._draft is not None
-        if self._standing.outdated:
-            lack = replace(lack, sentence=f"{lack.sentence} {upgrade_sentence(self._standing.outdated)}".strip())
         self._lack = lack
         self._notice = replace(self._draft, missing=lack.sentence)
         return [life.Publish(self._notice), life.ShowLobby(self._present, lack)]

@@ -18,9 +18,9 @@ only the newest state, with the votes that prove it, so nothing grows with the n
 
 Steps, periodic checkpoints and key shares stay outside, and going on with a run needs no entry.
 
-To keep a threshold above the majority, a request that changes the trustees names it, and releases before 0.11.0 cannot
-read such a request. If a request is refused or withdrawn, or breaks a rule, that becomes an entry, too. So no later
-approval can revive it. A signature lapses after 64 entries.
+To keep a threshold above the majority, a request that changes the trustees names it. If a request is refused or
+withdrawn, or breaks a rule, that becomes an entry, too. So no later approval can revive it. A signature lapses after 64
+entries.
 
 A new run needs its entry first, with one exception. If a training run ends while the host is off, the members start
 serving the result at once, with a notice that the host has signed in advance.

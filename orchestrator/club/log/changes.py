@@ -129,8 +129,7 @@ class AddTrustee:
 class KeepThreshold:
     """Follows a change of the trustees, which by itself makes the threshold a majority.
 
-    Releases before level 16 cannot read an intention with it. So they give it no vote, instead of one for another
-    charter, and what they have signed or voted for keeps its result.
+    It is a change of its own, so that intentions without it keep the result for which they were signed.
     """
 
     threshold: int
@@ -196,7 +195,7 @@ class ServeWithoutHost:
 
 @dataclass(frozen=True)
 class SwitchCut:
-    """Labs continue their training from a checkpoint with an approved cut. Releases before level 17 cannot read it."""
+    """Labs continue their training from a checkpoint with an approved cut."""
 
     cut: int
     """The number of the cut."""
@@ -211,7 +210,7 @@ class SwitchCut:
 
 @dataclass(frozen=True)
 class CutAnew:
-    """Labs approve other cuts in place of their earlier ones. Releases before level 17 cannot read it."""
+    """Labs approve other cuts in place of their earlier ones."""
 
     cuts: tuple[SignedCut, ...]
     people: dict[str, str]
@@ -273,7 +272,7 @@ class JudgeFile:
 
 @dataclass(frozen=True)
 class SetSettings:
-    """A training run gets other settings, as with `tessera set`. Releases before level 16 cannot read it."""
+    """A training run gets other settings, as with `tessera set`."""
 
     run: int
     """The first timeline of the run, which no other run of the club has."""

@@ -13,34 +13,10 @@ from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.key_folder import local_keys
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.log.changes import Intention, Signature, Word
-from orchestrator.club.log.messages import Hello, Inbox, Message, Statement, post
+from orchestrator.club.log.messages import Inbox, Message, Statement, post
 from orchestrator.club.log.rules import counting, deciders, missing_approvals, why_closed
 from orchestrator.club.log.state import ClubState
-from orchestrator.telemetry.incidents.incident import names
-
-LOG_LEVEL = 12
-LOG_RELEASE = "0.7.0"
-"""The first level of the protocol, and the first release, with a log."""
-THRESHOLD_LEVEL = 16
-THRESHOLD_RELEASE = "0.11.0"
-"""The same for `KeepThreshold`."""
-
-
-def upgrade_sentence(outdated: Sequence[str]) -> str:
-    """Return what people are told of the members that `ClubLog.outdated` has named."""
-    who = f"{names(list(outdated))} {'have' if outdated[1:] else 'has'}"
-    return f"{who} not been seen with Tessera {LOG_RELEASE} or later, which every new run and every request needs."
-
-
-def threshold_upgrade_sentence(outdated: Sequence[str]) -> str:
-    """Return what people are told of the members whose programs cannot read a `KeepThreshold`."""
-    who = f"{names(list(outdated))} {'have' if outdated[1:] else 'has'}"
-    return (
-        f"{who} not been seen with Tessera {THRESHOLD_RELEASE} or later. Trustees need it for this request, since "
-        "earlier releases do not keep the club's threshold."
-    )
 
 
 @dataclass(frozen=True)
@@ -161,12 +137,3 @@ class ClubLog:
         post(self._store, statement)
         self.messages.append(statement)
         self._requests = None
-
-    def outdated(self, level: int = LOG_LEVEL) -> list[str]:
-        """Return the members whose machines have not been seen with a release of this level or a later one."""
-        seen = {one.machine for one in self.messages if isinstance(one, Hello) and one.level >= level and one.is_valid}
-        machines = {one.key: one.name for one in self.state.charter.seats}
-        machines = machines or {one.peer_id: one.name for one in self.state.notice.founders}
-        if self.state.has_cuts:  # a lab's only command runs its further stages, too
-            machines = {key: name for key, name in machines.items() if not FURTHER_MACHINE.search(name)}
-        return sorted(name for key, name in machines.items() if key not in (*seen, self.identity.peer_id))

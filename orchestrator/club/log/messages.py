@@ -7,7 +7,6 @@
     charter-<hash>             see `checkpoint/sealing/charter.py`
     e<entry>-ended-<hash>      a `Finished`
     e<entry>-stopped-<hash>    a `Stopped`
-    hello-<hash>               a `Hello`
 
 A file is deleted, and no longer copied, once the log has gone past the entry in its name. Any member can add files, so
 the reader of each checks its signature.
@@ -142,30 +141,6 @@ class Vote:
 
 
 @dataclass(frozen=True)
-class Hello:
-    """A machine has run a release that keeps the log."""
-
-    machine: str
-    """The machine's peer id."""
-    level: int
-    """The newest level of the protocol that it speaks."""
-    signature: str
-    kind: Literal["hello"] = "hello"
-
-    @staticmethod
-    def of(identity: Identity, level: int) -> Hello:
-        """Return that of this machine."""
-        return Hello(identity.peer_id, level, identity.sign(f"tessera/hello/1\n{level}".encode()).hex())
-
-    @cached_property
-    def is_valid(self) -> bool:
-        """Whether its machine has signed it."""
-        with contextlib.suppress(ValueError):
-            return is_signed(self.machine, f"tessera/hello/1\n{self.level}".encode(), bytes.fromhex(self.signature))
-        return False
-
-
-@dataclass(frozen=True)
 class Finished:
     """A lab's machine has seen a training run end. Releases before 0.12.0 pass it on, and do not read it."""
 
@@ -221,15 +196,14 @@ def _stopped_text(club: str, at: float) -> bytes:
     return f"tessera/stopped/1\n{club}\n{float(at)!r}".encode()
 
 
-Message = Statement | Promise | Vote | Hello | Finished | Stopped
+Message = Statement | Promise | Vote | Finished | Stopped
 _MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discriminator="kind")])
 
 
 def post(store: Store, message: Message) -> None:
     """Put a message into a member's store, unless it is there. Raises StoreError."""
     data = _MESSAGE.dump_json(message)
-    prefix = "" if isinstance(message, Hello) else mailbox.until(message.until)
-    store.create(f"{mailbox.LOG}/{prefix}{message.kind}-{blake3(data).hexdigest(8)}", data)
+    store.create(f"{mailbox.LOG}/{mailbox.until(message.until)}{message.kind}-{blake3(data).hexdigest(8)}", data)
 
 
 @lru_cache(maxsize=MAX_MESSAGES)

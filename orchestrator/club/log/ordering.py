@@ -9,9 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from actors.participant.storage.state_dir import mail_folder
-from actors.transport.security.identity import Identity
 from actors.transport.security.succession import Succession
-from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.format.holdings import Holdings
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Seat, machine_code
@@ -22,7 +20,7 @@ from orchestrator.club.log.ballots import Look, Save, Voter, decision, of_voters
 from orchestrator.club.log.changes import Entry
 from orchestrator.club.log.club_log import Request, open_requests
 from orchestrator.club.log.head import Head, later_head, stored_head
-from orchestrator.club.log.messages import Hello, Inbox, Message, post
+from orchestrator.club.log.messages import Inbox, Message, post
 from orchestrator.club.log.rules import NotReadyError, fold
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.log.voter_file import VoterFile
@@ -94,8 +92,6 @@ class Ordering:
         self._at_rest: object = None
         """What this member had at the last look, if only a new file can give it work."""
         self._awaits_machine = False
-        self._greeted_in: Path | None = None
-        """The mail folder that has this machine's `Hello`. A guest gets another one when its first run starts."""
         self.messages: list[Message] = []
         """The messages of the last look."""
         self.is_busy = False
@@ -115,9 +111,6 @@ class Ordering:
             held: returns what the club's runs have given out.
         """
         store = Store.open(str(mail := mail_folder(self._folder)))
-        if self._greeted_in != mail:
-            post(store, Hello.of(Identity.load_or_create(self._folder / self._folder.name), NEWEST_LEVEL))
-            self._greeted_in = mail
         state = None
         for _ in range(MAX_STEPS):
             paths = mailbox.listed(store, mailbox.LOG)

@@ -36,7 +36,7 @@ from orchestrator.club.formats.charters import change_lines, trustee_name
 from orchestrator.club.formats.versions import VersionState
 from orchestrator.club.log import changes as log
 from orchestrator.club.log.changes import Intention, Word
-from orchestrator.club.log.club_log import THRESHOLD_LEVEL, ClubLog, threshold_upgrade_sentence, upgrade_sentence
+from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.first_entry import changes_between, waiting_requests
 from orchestrator.club.log.ordering import unheard_voters, vote_without_unheard
 from orchestrator.club.log.rules import NotReadyError, RuleError, changed, check_share, layers_of
@@ -395,18 +395,6 @@ class Governance:
         with contextlib.suppress(RuleError):  # the log says why
             return self._intention(changes)
         return Intention(changes, self.log.identity.peer_id)
-
-    def upgrade_advice(self, intention: Intention) -> str:
-        """Return who has to install a later release before an intention can take effect; empty if nobody has to."""
-        if outdated := self.log.outdated():
-            return upgrade_sentence(outdated)
-        if not any(isinstance(one, log.KeepThreshold) for one in intention.changes):
-            return ""
-        trustees = {trustee_name(self.charters, key).lower() for key in self.charter.trustees}
-        outdated = [
-            one for one in self.log.outdated(THRESHOLD_LEVEL) if FURTHER_MACHINE.sub("", one).lower() in trustees
-        ]
-        return threshold_upgrade_sentence(outdated) if outdated else ""
 
     def propose(self, proposal: Charter) -> int:
         """Put a proposal where the trustees see it, with this person's consent. Return how many more are needed."""

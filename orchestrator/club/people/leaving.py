@@ -90,8 +90,7 @@ def what_is_left(club: ClubFolder, since: float = math.inf) -> str:
             lines.append(f"That lowers the threshold from {rules.charter.threshold} keys to {proposal.threshold}.")
         if missing:
             lines.append(approve)
-        lines.append(rules.upgrade_advice(rules.intention_of(proposal)))
-        return " ".join(lines).strip()
+        return " ".join(lines)
     if not is_sealed_for(club, rules.charter):
         return "The members give the remaining trustees new shares of the keys. Each stage needs a machine that is on."
     return ""

@@ -10,7 +10,6 @@ from typing import Any
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import timeline_of
-from actors.steps.core.steering_rules import CLUB_LEVEL
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
@@ -24,7 +23,7 @@ from orchestrator.club.log.run_rules import commit_of, values_of, why_not_set
 from orchestrator.club.switching.cuts import approved_plan, can_load, is_possible
 from orchestrator.club.switching.going_back import leads_to_run
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.control.setting_orders import check_saving_level, checked_settings
+from orchestrator.run.control.setting_orders import checked_settings
 from sharding.plan.steering import GO_BACK, MIX, Change, Steering, described, has_gone_back
 
 
@@ -142,18 +141,10 @@ class SettingRequests:
             )
         return dict(values)
 
-    def check_level(self) -> None:
-        """Refuse while members may have a release that could not read the request."""
-        if (level := self._decision.level) < CLUB_LEVEL:
-            raise ConfigError(
-                f"{self._run_id} runs at level {level}, and this needs level {CLUB_LEVEL}: see `tessera upgrade`."
-            )
-
     def checked(self, values: Mapping[str, Any]) -> SetSettings:
         """Return the change that gives the run these values, if it can train with them."""
         if self.config.train.objective != "next-token":
             raise ConfigError(f"{self._run_id} cannot be changed: that needs train.objective=next-token.")
-        self.check_level()
         if self.step >= self.config.steering.after(self._decision.changes).total_steps:
             raise ConfigError(f"{self._run_id} has trained its last step. `tessera host --continue` trains on.")
         if MIX in values:
@@ -161,7 +152,6 @@ class SettingRequests:
                 "data.mix cannot change while a club trains, since its members have the data in different places. "
                 "End the run with train.steps, and let `tessera host --continue` train on the new mix."
             )
-        check_saving_level(self._run_id, self._decision.level, values)
         if GO_BACK in values:
             settings = self._checked_return(values)
         else:
@@ -207,4 +197,4 @@ def _of_present_cut(notice: Notice, decision: Decision | None) -> Decision:
     if decision is not None and decision.view_number > 0:
         return decision
     members = tuple(Voter(founder.peer_id, 0, founder.name, founder.stage) for founder in notice.founders)
-    return Decision(0, 1, members, notice.settings["checkpoint.resume_commit"], level=notice.level)
+    return Decision(0, 1, members, notice.settings["checkpoint.resume_commit"])

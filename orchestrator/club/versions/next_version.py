@@ -37,7 +37,7 @@ from orchestrator.data.tokens.tokenizer import FURTHER_TEMPLATES
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.carried_over import with_earlier_holdout
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.participants.run_settings import CARRIED_OVER_LEVEL, flat, is_decided
+from orchestrator.run.participants.run_settings import flat, is_decided
 from orchestrator.run.preparation.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective
 from orchestrator.run.preparation.left_out import with_left_out
 from orchestrator.run.preparation.replaced_settings import dropped_from_lesson
@@ -75,7 +75,7 @@ def check_continuable(first: Mapping[str, Any], asked: Mapping[str, Any], run_id
 
 def _adds_validation(config: RunConfig, parent: Manifest) -> bool:
     """Whether a version has `data.validation`, and a part of its corpus has been held out by `data.holdout` so far."""
-    if not config.data.validation or parent.level < CARRIED_OVER_LEVEL:  # members may not know data.earlier_holdout
+    if not config.data.validation:
         return False
     if saved_settings(parent)["data"]["earlier_holdout"]:
         return True

@@ -6,7 +6,7 @@ import platform
 from functools import cache
 from importlib import metadata
 
-from actors.transport.wire.levels import NEWEST_LEVEL
+from actors.transport.connections.messages import PROTOCOL
 
 VERSION = "0.13.0"
 """Tessera's own version. pyproject.toml reads it from here."""
@@ -25,7 +25,7 @@ def versions() -> dict[str, str | None]:
 def version_line() -> str:
     """Return one line for `tessera --version`, such as `tessera 0.2.0 (torch 2.13.0, ray 2.61.0, python 3.11.7)`."""
     others = "".join(f"{name} {_version(name) or 'not installed'}, " for name in ("torch", "ray"))
-    return f"tessera {VERSION} ({others}python {platform.python_version()}, level {NEWEST_LEVEL})"
+    return f"tessera {VERSION} ({others}python {platform.python_version()}, protocol {PROTOCOL})"
 
 
 @cache

@@ -98,7 +98,7 @@ def requests_of(
         cache_key=f"{key_hash}/{body.cache_salt}",
         max_drafts=body.max_drafts,
     )
-    sampling = _with_defaults(body, vocabulary, is_extended=state is None or state.is_extended).sampling
+    sampling = _with_defaults(body, vocabulary).sampling
     return [
         replace(
             common,
@@ -112,12 +112,10 @@ def requests_of(
     ]
 
 
-def _with_defaults(body: Body, vocabulary: Vocabulary, *, is_extended: bool) -> Body:
-    """A run of the previous level gets only those defaults of the model that it can follow."""
-    known = (
-        vocabulary.defaults.keys() if is_extended else vocabulary.defaults.keys() & {"temperature", "top_p", "top_k"}
-    )
-    return body.model_copy(update={name: vocabulary.defaults[name] for name in known - body.model_fields_set})
+def _with_defaults(body: Body, vocabulary: Vocabulary) -> Body:
+    """Return the body with the model's defaults for the options that the client has not set."""
+    unset = vocabulary.defaults.keys() - body.model_fields_set
+    return body.model_copy(update={name: vocabulary.defaults[name] for name in unset})
 
 
 def _prompts(body: Body, vocabulary: Vocabulary, context: int) -> list[list[int]]:

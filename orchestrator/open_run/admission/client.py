@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from actors.transport.connections.address import split_address
+from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.sockets import connect_blocking
 from actors.transport.security.identity import Identity
-from actors.transport.wire.levels import NEWEST_LEVEL
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.messages import (
     MAX_ANSWER_BYTES,
@@ -112,7 +112,7 @@ class DoorClient:
             name=self.name,
             key=self.account.peer_id,
             machine=self.machine.peer_id,
-            level=NEWEST_LEVEL,
+            level=PROTOCOL,
             nonce=secrets.token_hex(16),
             padding=padding,
             tflops=self.tflops,

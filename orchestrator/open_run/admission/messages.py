@@ -52,7 +52,7 @@ class Request(BaseModel, frozen=True):
     machine: Key
     """The public key of the voucher that it wants."""
     level: int
-    """The newest protocol level of its release."""
+    """The protocol of its release. The field keeps this name, so that every release can be told what to install."""
     nonce: Annotated[str, Field(max_length=32)]
     padding: Annotated[int, Field(ge=0, le=MAX_PADDING)] = 0
     """This many bytes follow, by which the door measures the machine's uplink."""

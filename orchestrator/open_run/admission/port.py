@@ -43,7 +43,6 @@ class DoorPort(ListenerThread):
         self._measured: set[str] = set()
         self._sending = asyncio.Lock()
         """Downlinks are measured one at a time, since they would divide the door's own uplink, which the run needs."""
-        self.measures_downlinks = False
         self._server: asyncio.Server | None = None
         self.refused: Counter[str] = Counter()
         """The connections that got no answer, by reason."""
@@ -92,7 +91,7 @@ class DoorPort(ListenerThread):
                 async with asyncio.timeout(PADDING_S):
                     writer.write(b"\1")
                     rates = [await self._measure(reader, request.padding)]
-                if request.takes_padding and self.measures_downlinks:
+                if request.takes_padding:
                     rates.append(await self._measure_downlink(reader, writer, request.padding))
             finally:
                 self._measured.discard(source)

@@ -8,8 +8,6 @@ from operator import attrgetter
 
 from actors.interface.spec import step_setup
 from actors.interface.status import MeshStatus, RunPhase
-from actors.steps.consensus.commit_record import FAULTS_LEVEL
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.core.fault_kinds import USUAL_ROUNDS
 from actors.steps.core.fault_record import PATIENT_ROUNDS
 from actors.steps.core.useful_uplink import MBIT, Offer, needed_uplink
@@ -61,8 +59,7 @@ class Seating:
                 entry.limit_mbps = standing_by.get(entry.seat, 0.0) / MBIT
         for entry in (*seated, *asking):
             entry.claimed_speed = self._speed(entry)
-        if status.level >= LINKS_LEVEL:
-            self._note_round(door, now, status)
+        self._note_round(door, now, status)
         for entry in (*seated, *asking):
             entry.speed = entry.earned_speed or entry.claimed_speed
         door.needed_mbps = self._needed_mbps(status, seated, asking)
@@ -70,11 +67,10 @@ class Seating:
         self._joining_since = {name: self._joining_since.get(name, now) for name in joining(status)}
         stuck = {name for name, since in self._joining_since.items() if now - since > JOINING_S}
         stuck |= {entry.seat for entry in seated if entry.dismissal and now - entry.dismissed_at > LEAVING_S}
-        if status.level >= LINKS_LEVEL:  # a seat without work is offered at once, since its successor needs a round
-            stuck |= {entry.seat for entry in seated if entry.was_idle or (entry.limit_mbps and door.lack_of(entry))}
-            self._dismiss_surplus(door, now, status, standing_by)
-        if status.level >= FAULTS_LEVEL:
-            stuck |= self._review_suspensions(door, now, status, stuck)
+        # A seat without work is offered at once, since its successor needs a round.
+        stuck |= {entry.seat for entry in seated if entry.was_idle or (entry.limit_mbps and door.lack_of(entry))}
+        self._dismiss_surplus(door, now, status, standing_by)
+        stuck |= self._review_suspensions(door, now, status, stuck)
         door.look(now, room(self._config, status, stuck), present(status), banned)
         if status.phase == RunPhase.TRAINING and free_seats(self._config, status, stuck) <= 0:
             door.free_idle_seats(now)

@@ -20,12 +20,11 @@ from actors.interface.status import MeshStatus, ParticipantStatus
 from actors.membership.state.statements import revocation
 from actors.participant.storage.state_dir import DOOR, owner_folder_at
 from actors.steps.consensus.contributors import MachineName, public_name
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.transport.connections.address import is_loopback, join_address, split_address, split_optional_port
+from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.sockets import lan_host
 from actors.transport.security.identity import Identity, Owner, authority_id, chain_as_der
 from actors.transport.security.vouchers import Delegate, Voucher
-from actors.transport.wire.levels import speaks
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.source_digest import unchecked_sources
@@ -58,7 +57,7 @@ from orchestrator.open_run.public_page.run_state import RunState
 from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.invitations import RunData, read_invitation
 from orchestrator.run.participants.report import report_folder
-from orchestrator.run.participants.run_settings import for_level, shared_settings_of
+from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
 
 log = logging.getLogger("tessera.door")
@@ -200,8 +199,6 @@ class DoorService:
         """Take the state of the run; return the revocations that the driver has to give its participants."""
         revoked = set(status.revoked)
         self._run_state.take_status(self._clock(), status)
-        if self._port is not None:
-            self._port.measures_downlinks = status.level >= LINKS_LEVEL
         for founder in _founders(status):
             if folded(founder.name) not in self._founders:
                 self._founders.add(folded(founder.name))
@@ -325,7 +322,7 @@ class DoorService:
         status = self._status
         if self._is_finished:
             return Answer(finished=True)
-        if self._door is None or self._terms is None or status is None or not status.level:
+        if self._door is None or self._terms is None or status is None or not status.has_begun:
             return Answer(refusal="the run is starting")
         up_mbps, down_mbps = self._links.of(request)
         applicant = Applicant(
@@ -339,7 +336,7 @@ class DoorService:
         )
         if refusal := self._refusal(request, applicant, self._door, status):
             return Answer(refusal=refusal, final=True)
-        terms = self._terms.model_copy(update={"settings": for_level(self._terms.settings, request.level)})
+        terms = self._terms
         if request.wants != "ticket":
             return Answer(
                 terms=terms if request.wants == "terms" else None, dismissal=self._door.dismissal_of(applicant)
@@ -354,8 +351,8 @@ class DoorService:
 
     def _refusal(self, request: Request, applicant: Applicant, door: Door, status: MeshStatus) -> str:
         """Return why a machine can never take part; empty if it may."""
-        if not speaks(request.level, status.level):
-            return f"it needs a release of protocol level {status.level}, such as Tessera {VERSION}. Install that one"
+        if request.level != PROTOCOL:
+            return f"it runs Tessera {VERSION} (protocol {PROTOCOL}). Install that version, and repeat the command"
         if wrong := name_error(request.name):
             return wrong
         if any(form in self._founder_skeletons or _RESERVED.fullmatch(form) for form in skeletons(request.name)):

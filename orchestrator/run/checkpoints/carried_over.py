@@ -21,7 +21,6 @@ from orchestrator.config.checks import check
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.splitting import shard_splits
-from orchestrator.run.participants.run_settings import CARRIED_OVER_LEVEL
 
 
 def with_earlier_validation(config: RunConfig, manifest: Manifest) -> RunConfig:
@@ -35,7 +34,7 @@ def with_earlier_validation(config: RunConfig, manifest: Manifest) -> RunConfig:
     saved = saved_settings(manifest)
     if not (saved and config.site.trains and train.objective == "next-token" and train.validate_every):
         return config
-    if _has_earlier_members(config, manifest) or has_earlier_invitation(config):
+    if has_earlier_invitation(config):
         return config
     microbatches, size, seed = validation_of(saved["train"]).validation_choice
     if asked != microbatches:
@@ -71,7 +70,7 @@ def with_earlier_holdout(config: RunConfig, manifest: Manifest, on_build: Callab
 
 def resumed_losses(manifest: Manifest, config: RunConfig) -> list[float]:
     """Return `checkpoint.resumed_losses`. After a change that may raise the loss, a rise would be no spike."""
-    if not (config.train.max_spike_rollbacks and config.site.trains) or _has_earlier_members(config, manifest):
+    if not (config.train.max_spike_rollbacks and config.site.trains):
         return []
     if not has_same_training_samples(manifest, config) or other_context(manifest, config):
         return []
@@ -81,8 +80,3 @@ def resumed_losses(manifest: Manifest, config: RunConfig) -> list[float]:
     if manifest.recent_losses or manifest.loss is None or OPEN in manifest.data_position:  # strangers report that one
         return manifest.recent_losses
     return [manifest.loss]
-
-
-def _has_earlier_members(config: RunConfig, manifest: Manifest) -> bool:
-    """Whether members of a club may have a release that refuses a run with settings which it does not know."""
-    return (config.mesh.hosted or config.checkpoint.is_of_club) and manifest.level < CARRIED_OVER_LEVEL

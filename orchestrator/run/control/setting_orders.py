@@ -25,13 +25,11 @@ from orchestrator.data.stored.source_digest import check_complete
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.run.participants.run_settings import shared_settings_of
 from sharding.plan.steering import (
-    CHECKPOINT_INTERVAL,
     COUNTS_UPDATES,
     DECAY_START,
     GO_BACK,
     LAST_STEP,
     MIX,
-    SAVING_LEVEL,
     SNAPSHOT_INTERVAL,
     STEERABLE,
     Change,
@@ -94,7 +92,6 @@ def ordered_settings(
         raise ConfigError(
             f"Only a club goes back while it trains. Stop run {status.run_id}, and start it once with {GO_BACK}."
         )
-    check_saving_level(status.run_id, status.level, values)
     members = len(status.votes) + len(status.non_voters)
     values = checked_settings(config, config.steering.after(status.changes), status.step, members, values)
     if MIX in values:
@@ -103,15 +100,6 @@ def ordered_settings(
     if len(settings.encode()) > MAX_SETTINGS_BYTES:
         raise ConfigError(f"A change can have {MAX_SETTINGS_BYTES:,} bytes. Use fewer sources, or shorter names.")
     return settings
-
-
-def check_saving_level(run_id: str, level: int, values: Mapping[str, Any]) -> None:
-    """Raise ConfigError if members of a run at this level may not know a change of its checkpoints or snapshots."""
-    if level < SAVING_LEVEL and (keys := sorted(values.keys() & {CHECKPOINT_INTERVAL, SNAPSHOT_INTERVAL, GO_BACK})):
-        raise ConfigError(
-            f"{run_id} runs at level {level}, and {keys[0]} needs level {SAVING_LEVEL}. Its owner or host raises that "
-            f"with `tessera upgrade {run_id} --raise` while it trains, under Slurm after `srun --jobid=JOB --overlap`."
-        )
 
 
 def checked_settings(

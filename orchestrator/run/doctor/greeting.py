@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from actors.transport.connections.address import is_loopback, split_address
-from actors.transport.connections.handshake import understand_each_other
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, Refusal
 from actors.transport.connections.proxy import ProxyError, own_ways
 from actors.transport.connections.sockets import dial_blocking, last_way, own_addresses
@@ -103,7 +102,7 @@ class Greeter:
             return f"it refuses: {theirs.detail}", "Ask the run's owner"
         if not isinstance(theirs, Hello):
             raise WireError("no-hello", "this is no hello")
-        if not understand_each_other(PROTOCOL, theirs.protocol):
+        if theirs.protocol != PROTOCOL:
             return f"it has Tessera {theirs.software}, and this is {SOFTWARE}", "Install the version of the run"
         if theirs.run_id != self.run_id:
             return "another run listens there", "Ask the run's owner for another ticket"

@@ -14,14 +14,13 @@ from typing import Any
 from actors.interface.listen_address import ListenAddress
 from actors.interface.spec import ParticipantSpec
 from actors.membership.view import Member
+from actors.migrations.levels import LAST_LEVEL
 from actors.participant.storage.stable_storage import has_begun
 from actors.participant.storage.state_dir import DOOR
 from actors.transport.connections.address import check_reachable, join_address, split_address
 from actors.transport.security.identity import Identity, Owner, authority_id, is_signed
 from actors.transport.security.succession import Succession
 from actors.transport.security.vouchers import Delegate
-from actors.transport.wire.levels import NEWEST_LEVEL
-from checkpoint.format.manifest import LEVEL
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
@@ -105,7 +104,7 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
     sizes |= {"teaches": config.train.teaches, "similar_questions": config.train.similar_questions}
     sizes["earlier_holdout"] = config.data.earlier_holdout
-    entries = {**sealed, "sizes": sizes, LEVEL: NEWEST_LEVEL}
+    entries = {**sealed, "sizes": sizes, "level": LAST_LEVEL}
     if config.model.separator_id >= 0:
         entries["separator_id"] = config.model.separator_id
     write_roster(folder, config.run_id, data, members, signature, config.model, entries)

@@ -32,7 +32,6 @@ NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 """Values that are no place on a machine."""
 _CARRIED_OVER = ("checkpoint.resumed_losses", "checkpoint.continued", "checkpoint.spared")
 """What a resumed run takes over without signing it."""
-CARRIED_OVER_LEVEL = 17
 DECIDED = (
     *_CARRIED_OVER,
     "mesh.profile",
@@ -45,7 +44,6 @@ SOURCE = ("model.pretrained", "model.revision")
 """Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides."""
 ADAPTER = "model.adapter"
 """The same holds for an adapter, with `model.adapter_hash`."""
-SPLITS_LEVEL = 13
 BLOCK_OPTIONS = "model.block_options"
 MAPPINGS = (
     BLOCK_OPTIONS,
@@ -86,12 +84,6 @@ def shared_settings_of(config: RunConfig) -> dict[str, Any]:
 def shared_meaning(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return all shared settings of a ticket or a notice, so that none is left to this release's defaults."""
     return completed(settings, lambda key: key not in (*SOURCE, ADAPTER) and may_share(key, omitted()[key]))
-
-
-def for_level(settings: Mapping[str, Any], level: int) -> dict[str, Any]:
-    """Return shared settings that every release of a run's level can read. Without `data.splits` it only reads more."""
-    needed = {"data.splits": SPLITS_LEVEL} | dict.fromkeys(_CARRIED_OVER, CARRIED_OVER_LEVEL)
-    return {key: value for key, value in settings.items() if level >= needed.get(key, 0)}
 
 
 def _shared(values: dict[str, Any]) -> dict[str, Any]:

@@ -14,7 +14,6 @@ from actors.run_events.run_end import ParticipantLeft
 from orchestrator.telemetry.format.states import empty_stages
 from orchestrator.telemetry.incidents.incident import MAX_NAMES, Change, Notice, about, names
 from orchestrator.telemetry.incidents.run_history import RunHistory
-from sharding.plan.steering import SAVING_LEVEL
 
 GOES = frozenset(one.__name__ for one in (MemberDied, MemberLeft, ParticipantLeft))
 OF_ABSENCE = GOES | {
@@ -82,7 +81,7 @@ def _way_out(status: MeshStatus) -> str:
     others = tuple(member for member in status.participants if member.name not in absent)  # gossip may be behind
     if empty_stages(replace(status, participants=others)):
         return ""
-    if status.checkpoint is not None and status.level >= SAVING_LEVEL:
+    if status.checkpoint is not None:
         commit = status.checkpoint[1]
         command = f"tessera set {status.run_id} checkpoint.resume_commit={commit}"
         return f"; to give up the steps after {commit:,} instead, the trustees run `{command}`"

@@ -27,7 +27,6 @@ from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import MAX_ROSTER_BYTES, UNREADABLE, Roster, RosterChange
 from actors.steps.consensus.thinning import thinned
 from actors.transport.wire.fields import Budget, converter_for
-from actors.transport.wire.levels import NEWEST_LEVEL
 from actors.transport.wire.schema import MAX_HEADER, pack, unpack
 from orchestrator.telemetry.ledger.genesis import LedgerError
 
@@ -92,10 +91,7 @@ class LineReader:
         """
         try:
             data = _bytes(line["head" if "head" in line else "decided"], MAX_HEADER)
-            match plain := unpack(data).get("proven"):
-                case {"decision": {"level": int(level)}} if level > NEWEST_LEVEL:
-                    raise LedgerError(f"The run has reached level {level}. Install a newer Tessera to read it.")
-            proven: ProvenDecision = _PROVEN.unpack(plain, Budget())
+            proven: ProvenDecision = _PROVEN.unpack(unpack(data).get("proven"), Budget())
             head = proven.decision
             if (head.thin is None) == ("head" in line):
                 raise ValueError("it has a decision of another format")

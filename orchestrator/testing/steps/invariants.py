@@ -22,7 +22,6 @@ from dataclasses import replace
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.details import summary
-from actors.steps.consensus.flow_orders import FLOWING_LEVEL
 from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core.setup import StepSetup
@@ -204,7 +203,7 @@ class Invariants:
     def check_roster(self, node: Node[StepProtocol], decision: Decision) -> None:
         """All take a decision with the same members, assignments and tickets."""
         setup = node.core.context.setup
-        if setup.has_flowing_rounds and decision.level >= FLOWING_LEVEL and decision.details is not None:
+        if setup.has_flowing_rounds and decision.details is not None:
             if not isinstance(self.model, FlowingModel):
                 self.model = FlowingModel(setup.num_microbatches, has_sums=bool(setup.gradient_layouts))
             self.model.decided(decision.details.record, decision.rollbacks)

@@ -93,6 +93,5 @@ class Passes:
             if request.returned:
                 gradient = request.gradient[0] if request.gradient else 0 * PLACES
                 claimed[1, : len(x)], own[1, : len(x)] = request.returned[0], self._result(x, gradient)
-        if request.skips_not_finite:
-            own[~np.isfinite(claimed)] = np.nan
+        own[~np.isfinite(claimed)] = np.nan
         return Recomputed(request.number, claimed, own)

@@ -205,7 +205,7 @@ def opened(here: ParticipantSpec) -> Told:
     """With a protocol in slot 31 and view 4."""
     heard: list[events.Event] = []
     reported: list[RunEvent] = []
-    decision, view = SimpleNamespace(slot=31, held_before=(), assignments={}, level=16), SimpleNamespace(number=4)
+    decision, view = SimpleNamespace(slot=31, held_before=(), assignments={}), SimpleNamespace(number=4)
     step = {"step": 11, "step_id": 32, "saved": SavedStates(), "best": None}
     context = SimpleNamespace(decision=decision, view=view, setup=SimpleNamespace(layers=None, steering=None), **step)
     participant: Any = SimpleNamespace(context=context)
@@ -281,9 +281,6 @@ def test_two_members_of_a_club_write_the_same_manifest(tmp_path, monkeypatch):
     bo.work.protocol.context.decision.slot = 35
     monkeypatch.setattr(module.time, "time", lambda: 1_760_000_000)
     finalized = events.StageFinalized(0, 10, found[0])
-    ann.work.protocol.context.decision.level = 11
-    assert ann.work.with_header(finalized) == finalized, "earlier releases could not read it"
-    ann.work.protocol.context.decision.level = 12
     first = ann.work.with_header(finalized).receipt
 
     for seconds, member in enumerate((ann, bo), 1):

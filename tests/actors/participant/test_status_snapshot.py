@@ -75,7 +75,6 @@ class Context:
         convicted=(),
         newest_checkpoint=(0, 4),
         assignments={},
-        level=10,
         changes=(),
         contributors=frozenset(),
         tickets={},

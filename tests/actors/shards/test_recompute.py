@@ -101,6 +101,6 @@ def test_the_projections_of_data_parallel_ranks_add_up_and_show_other_labels() -
 def test_a_twin_has_no_finding_about_a_nan() -> None:
     shards = [shard_of(stage) for stage in range(3)]
     request = passed(shards)[1]
-    found = shards[1].execute(replace(request, returned=(request.returned[0] * np.nan,), skips_not_finite=True))
+    found = shards[1].execute(replace(request, returned=(request.returned[0] * np.nan,)))
     assert distances(found)[0] < 1e-4, "the activation is still checked"
     assert np.isnan(found.own[1]).any()

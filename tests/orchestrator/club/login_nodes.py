@@ -6,11 +6,8 @@ import contextlib
 import re
 import shlex
 import socket
-from dataclasses import replace
 
 from orchestrator.cli.main import main
-from orchestrator.club.folder.stored_state import last_decision
-from orchestrator.club.people import setting_requests
 from orchestrator.run.local.join_lock import PLACE, only_join
 from orchestrator.run.local.shared_home import Place
 from tests.releases.labs import log_in, site_folder, unpack_labs
@@ -40,12 +37,6 @@ class LoginNodes:
         assert main(shlex.split(line.removeprefix("tessera "))) == code, self._capsys.readouterr()
         printed = self._capsys.readouterr()
         return " ".join((printed.out + printed.err).split())
-
-    def upgrade(self):
-        """Let the stored votes be of this release's level, as after `tessera upgrade`."""
-        self._monkeypatch.setattr(
-            setting_requests, "last_decision", lambda *place: replace(last_decision(*place), level=17)
-        )
 
     @contextlib.contextmanager
     def job(self, lab):

@@ -14,12 +14,10 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.log.changes import AllowScores, SetSettings
 from orchestrator.club.log.rules import NotReadyError, fold
 from orchestrator.club.log.state import ClubState
-from orchestrator.club.people import setting_requests
 from orchestrator.club.people.governance import run_change_lines
-from tests.orchestrator.club.homes import Homes
 from tests.orchestrator.club.test_governance import approve, order
 from tests.orchestrator.club.test_log import club, signed
-from tests.releases.clubs import LEVEL_15, PEOPLE, site_folder, unpack_club
+from tests.releases.clubs import PEOPLE, site_folder
 
 RUN = 7
 
@@ -84,14 +82,9 @@ def test_trustees_are_warned_when_all_budgets_together_endanger_the_head(trainin
 
 @pytest.mark.slow
 @pytest.mark.connected
-def test_people_agree_on_a_change_while_no_job_runs_but_only_from_level_16_on(under_way, capsys, monkeypatch):
+def test_people_agree_on_a_change_while_no_job_runs(under_way, capsys):
     order(under_way)
     under_way.at("Ada")
-    for command in (["set", "club", "optimizer.lr=0.001"], ["trustee", "grant", "club", "--training", "--tokens", "9"]):
-        assert "this needs level 16" in under_way.run(capsys, *command, code=2)
-
-    stored = setting_requests.last_decision
-    monkeypatch.setattr(setting_requests, "last_decision", lambda *place: replace(stored(*place), level=16))
     assert "cannot change" in under_way.run(capsys, "set", "club", "data.mix=[{source: a}]", code=2)
     mistake = re.search(r"code is (\S+)\.", under_way.run(capsys, "set", "club", "optimizer.lr=0.002"))[1]
     printed = under_way.run(capsys, "set", "club", "optimizer.lr=0.001")
@@ -104,12 +97,3 @@ def test_people_agree_on_a_change_while_no_job_runs_but_only_from_level_16_on(un
         ((settings, _),) = Agreed.read(site_folder(under_way.at(name)), run).changes
         assert json.loads(settings) == {"optimizer.lr": 0.001}
     assert "Agreed, from the next step on" in under_way.run(capsys, "set", "club")
-
-
-@pytest.mark.slow
-@pytest.mark.connected
-@pytest.mark.parametrize("setting", ["train.max_spike_rollbacks=1", "serve.after_training=false"])
-def test_a_next_version_has_no_setting_that_members_of_the_last_release_would_refuse(tmp_path, monkeypatch, setting):
-    homes = Homes(unpack_club(LEVEL_15, tmp_path), monkeypatch)
-    with pytest.raises(ValueError, match=r"needs level 16: leave it out until Ada and Bo have"):
-        homes.start_host(setting, "train.objective=next-token", continues=True)

@@ -7,15 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from actors.participant.storage.state_dir import mail_folder
-from actors.transport.security.identity import Identity
-from actors.transport.wire.levels import NEWEST_LEVEL
-from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.log import switch_rules
 from orchestrator.club.log.changes import CutAnew, Intention, Model, SwitchCut
-from orchestrator.club.log.messages import Hello, post
 from orchestrator.club.log.rules import RuleError, changed
 from orchestrator.club.switching.cut_text import held_layers
 from orchestrator.club.switching.cuts import approved_plan, labs_of
@@ -113,12 +108,7 @@ def test_labs_of_the_last_release_get_cuts_only_by_asking_their_trustees(trained
     path = trained.at("north") / "all.yml"
     path.write_text(json.dumps({"sites": sites}))
     line = f"tessera host --cut-anew --sites {path} layout.max_model_share=0.7"
-    assert "No job of east and south has been seen with Tessera 0.12.0" in trained.run("north", line, code=2)
-
     folder = site_folder(trained.homes["north"])
-    for lab in LABS:  # as the mail brings it from a job of this release
-        key = Identity.load_or_create(site_folder(trained.homes[lab]) / lab)
-        post(Store.open(str(mail_folder(folder))), Hello.of(key, NEWEST_LEVEL))
     printed = trained.run("north", line)
     assert "With east and south, a step takes" in printed and "It needs 1 more of the trustees" in printed
     assert trained.run("north", line) == printed

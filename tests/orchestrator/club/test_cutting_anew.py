@@ -9,16 +9,12 @@ from dataclasses import replace
 import pytest
 
 from actors.keeping.listing import LEAVING
-from actors.participant.storage.state_dir import mail_folder
-from actors.transport.security.identity import Identity
-from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.storage.store import Store
 from orchestrator.club.folder import stored_state
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.log.changes import Intention, Remove, SwitchCut
 from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.head import stored_head
-from orchestrator.club.log.messages import Hello, post
 from orchestrator.club.log.rules import changed
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.switching.status import labs_sentence
@@ -32,12 +28,9 @@ CUT_ANEW = "tessera host --cut-anew {} --sites all.yml"
 
 
 def list_labs(trained, names):
-    """Write north's participants file, and let it know that all labs have this release."""
+    """Write north's participants file."""
     sites = [{"name": lab, "up_mbps": 1000, "machines": [{"device": "cpu", "tflops": 0.0001}]} for lab in names]
     (trained.homes["north"] / "all.yml").write_text(json.dumps({"sites": sites}))
-    mail = Store.open(str(mail_folder(site_folder(trained.homes["north"]))))
-    for lab in LABS:
-        post(mail, Hello.of(Identity.load_or_create(site_folder(trained.homes[lab]) / lab), NEWEST_LEVEL))
 
 
 def declare(trained, lab):

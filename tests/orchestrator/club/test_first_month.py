@@ -29,7 +29,6 @@ def clubs_of(home):
 
 
 def test_a_setting_at_the_hosts_command_founds_no_club_and_is_sent_to_the_trustees(trained):
-    trained.upgrade()
     for setting in ("train.steps=400", "checkpoint.interval=20", "train.local_snapshot_interval=5"):
         for words in (setting, f"--name north run_id=labs {setting}"):
             refusal = trained.run("north", f"host {words}", code=2)
@@ -114,9 +113,6 @@ def test_a_state_directory_with_a_club_that_was_founded_by_accident_recovers(tra
 
 
 def test_the_trustees_are_asked_before_a_club_goes_back_to_a_checkpoint(trained):
-    assert "needs level 17" in trained.run("east", "set labs checkpoint.resume_commit=10", code=2)
-    assert "needs level 17" in trained.run("east", "set labs checkpoint.interval=20", code=2)
-    trained.upgrade()
     refusal = trained.run("north", "host checkpoint.resume_commit=160", code=2)
     refusal = trained.run("north", advised(refusal, "tessera set"), code=2)
     assert "no checkpoint of step 160, but of 10." in refusal

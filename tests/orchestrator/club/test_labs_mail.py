@@ -6,12 +6,11 @@ import asyncio
 import random
 import re
 import socket
-import time
 from dataclasses import replace
 
 import pytest
 
-from actors.participant.storage.state_dir import KEPT, MAILBOX
+from actors.participant.storage.state_dir import KEPT
 from actors.transport.connections.listener_thread import ListenerThread
 from actors.transport.gossip import gossip_links
 from actors.transport.gossip.gossip_connection import FrameKind
@@ -26,14 +25,12 @@ from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
 from orchestrator.cli.main import main
 from orchestrator.club.folder.host_record import Training
-from orchestrator.club.log.messages import Hello, Inbox
-from orchestrator.club.log.ordering import Ordering
 from orchestrator.club.network import mail
 from orchestrator.club.network.asking import NETWORK, Network
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.run.doctor.greeting import Greeter, frame, read_frame
 from tests.ports import free_ports
-from tests.releases.labs import APPROVED, TRAINING, log_in, site_folder, unpack_labs
+from tests.releases.labs import TRAINING, log_in, site_folder, unpack_labs
 
 pytestmark = [pytest.mark.slow, pytest.mark.connected]
 EXPORTED = CheckpointId(0, 10)
@@ -202,20 +199,7 @@ def test_a_caller_skips_the_gossip_that_comes_before_its_answer():
         assert read_frame(ours, skips_gossip=True) == b"the answer"
 
 
-def test_a_guest_greets_again_when_its_first_run_has_given_it_another_mail_folder(tmp_path):
-    folder = site_folder(unpack_labs(APPROVED, tmp_path)["east"])
-    ordering = Ordering(folder, time.monotonic)
-    for name in (MAILBOX, KEPT):
-        (folder / name).mkdir(exist_ok=True)
-        ordering.look(lambda: None, list)
-        store = Store.open(str(folder / name))
-        assert any(isinstance(one, Hello) for one in Inbox().messages(store, mailbox.listed(store, mailbox.LOG)))
-
-
-def test_the_level_of_the_last_run_stands_for_the_greetings_that_a_release_has_lost(homes, relay, tessera):
-    folder = site_folder(homes["north"])
-    for greeting in (folder / KEPT / mailbox.LOG).glob("hello-*"):
-        greeting.unlink()
+def test_a_host_may_check_the_next_version_of_labs_of_an_earlier_release(homes, relay, tessera):
     with relay:
         answer = tessera("north", "host", "--continue", "--check", "train.steps=20")
-    assert "Version 1 is still being trained" in answer and "needs level" not in answer
+    assert "Version 1 is still being trained" in answer

@@ -81,7 +81,6 @@ def summary(goal):
         (ended(TRAINS_1, done(FIRST)), AGAIN, ("trains 2 from 1", 1, "-v2")),
         (begun(SERVES_1), HostRequest(), Resume),
         (begun(replace(SERVES_1, founders=FOUNDERS[1:])), HostRequest(), ("serves", 1, "-serve-3")),
-        (begun(replace(SERVES_1, level=1)), HostRequest(), ("serves", 1, "-serve-3")),
         (begun(SERVES_1), HostRequest("s1", "t1", continues=True), ("trains 2 from 1", 1, "-v2")),
         (begun(SERVES_1, manifests=frozenset()), AGAIN, Resume),
         (begun(SERVES_1), HostRequest(serves=2), Refusal),

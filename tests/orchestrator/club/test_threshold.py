@@ -16,7 +16,6 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.log import changes as log
 from orchestrator.club.log.changes import Entry, Intention, Signature, Word
 from orchestrator.club.log.club_log import ClubLog
-from orchestrator.club.log.messages import Hello
 from orchestrator.club.log.rules import NotReadyError, fold
 from orchestrator.club.people.governance import Governance, request_lines
 from orchestrator.club.people.leaving import is_sealed_for
@@ -107,18 +106,6 @@ def test_a_request_of_an_earlier_release_keeps_its_result_and_says_what_it_costs
     intention = Intention((REPLACE,))
     assert agreed(state, intention).charter.threshold == 2
     assert "2 of 3 keys. That lowers the threshold, which was 3 of 3" in " ".join(request_lines(state, intention))
-
-
-def test_only_a_club_with_a_chosen_threshold_needs_its_trustees_to_upgrade(tmp_path, monkeypatch):
-    monkeypatch.setattr(Hello, "is_valid", True)
-    for threshold, needs_upgrade in ((2, False), (3, True)):
-        state = founded(3, threshold)
-        governance = member(tmp_path, state)
-        levels = {"Olga": 16, "Ada": 16, "Bo": 15, "Eve": 15}
-        governance.log.messages += [Hello(one.key, levels[one.name], "") for one in state.charter.seats]
-        intention = request(governance, REPLACE)
-        assert (intention.changes != (REPLACE,)) == needs_upgrade
-        assert governance.upgrade_advice(intention).startswith("Bo has not been seen") == needs_upgrade
 
 
 def test_the_host_alone_sets_no_threshold():

@@ -12,7 +12,6 @@ import pytest
 
 from actors.interface.serve_config import PublishedCheckpoint
 from actors.participant.storage.stable_storage import StableStorage
-from checkpoint.format.manifest import Manifest
 from checkpoint.load import load_manifest
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder, checkpoint_place
@@ -101,21 +100,19 @@ def test_more_epochs_of_the_same_data_go_on_after_the_last_sample(finished):
     assert config.checkpoint.first_sample == 40 * 8 and "the same data" in finished.said()
 
 
-@pytest.mark.parametrize("level", [16, 17])
-def test_a_first_validation_file_keeps_the_place_in_the_data_once_all_members_know_how(finished, tmp_path, level):
+def test_a_first_validation_file_keeps_the_place_in_the_data(finished, tmp_path):
     home = finished.at("Olga")
     before = resolve_data(prepared(load("club.yaml", [], defaults=DEFAULTS)))
     write_chats(home / "held.jsonl", range(100, 110))
-    with patch.object(Manifest, "level", level):
-        config, notices = finished.gather("data.validation=held.jsonl", "train.steps=20", continues=True)
-    assert ("data.earlier_holdout" in notices[0].settings) == (level == 17)
-    assert config.checkpoint.first_sample == (40 * 8 if level == 17 else 0)
-    assert (samples(config)[1] == samples(before)[1]) == (level == 17)
+    config, notices = finished.gather("data.validation=held.jsonl", "train.steps=20", continues=True)
+    assert "data.earlier_holdout" in notices[0].settings
+    assert config.checkpoint.first_sample == 40 * 8
+    assert samples(config)[1] == samples(before)[1]
     guest = finished.guest("Ada").config(notices[0])
     assert config_hash(guest) == config_hash(config)
     for name, file in shared_files(config.data).items():
         (tmp_path / name).write_bytes(file if isinstance(file, bytes) else file.read_bytes())
-    assert (b"earlier_holdout" in (tmp_path / "tokens.json").read_bytes()) == (level == 17)
+    assert b"earlier_holdout" in (tmp_path / "tokens.json").read_bytes()
     assert samples(replace(guest, data=shared_data(tmp_path))) == samples(config)
 
     finished.at("Olga")

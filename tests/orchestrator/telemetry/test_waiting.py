@@ -65,7 +65,7 @@ def test_only_those_who_are_needed_are_awaited(status, sentence):
     assert waiting_for(status) == sentence
 
 
-FOR_BEN = {"awaited": AwaitedStatus({1: ("ben",)}, ()), "run_id": "labs", "level": 17, "checkpoint": (0, 40)}
+FOR_BEN = {"awaited": AwaitedStatus({1: ("ben",)}, ()), "run_id": "labs", "checkpoint": (0, 40)}
 
 
 @pytest.mark.parametrize(
@@ -73,11 +73,10 @@ FOR_BEN = {"awaited": AwaitedStatus({1: ("ben",)}, ()), "run_id": "labs", "level
     [
         (club(4, 2, "ben", **FOR_BEN), "tessera set labs checkpoint.resume_commit=40"),
         (club(4, 2, "ben", **FOR_BEN | {"checkpoint": None}), "tessera trustee remove ben"),
-        (club(4, 2, "ben", **FOR_BEN | {"level": 16}), "tessera trustee remove ben"),
         (club(4, 2, "ben", "dora", **FOR_BEN), ""),
         (club(3, 3, **FOR_BEN), ""),
     ],
-    ids=["a replica is here", "no checkpoint", "earlier level", "no replica is here", "gossip is behind"],
+    ids=["a replica is here", "no checkpoint", "no replica is here", "gossip is behind"],
 )
 def test_labs_that_wait_for_a_disk_are_advised_only_what_can_end_the_wait(status, advised):
     awaited, _, advice = waiting_for(status).partition(";")

@@ -23,10 +23,8 @@ def proposed_code(printed):
     return re.search(r"Its code is (\S+)\.", printed)[1]
 
 
-@pytest.mark.commands(
-    "host", "join", "chat", "upgrade", "contribute", "trustee refuse", "pause", "resume", "slurm host", "relay"
-)
-def test_a_stored_club_comes_back_answers_as_before_and_raises_its_level(ended, tmp_path, in_job):
+@pytest.mark.commands("host", "join", "chat", "contribute", "trustee refuse", "pause", "resume", "slurm host", "relay")
+def test_a_stored_club_comes_back_and_answers_as_before(ended, tmp_path, in_job):
     unpack_club(LEVEL_15, tmp_path)
     port, relay_port = free_ports(2)
     with ended.homes(*PEOPLE) as club:
@@ -41,7 +39,6 @@ def test_a_stored_club_comes_back_answers_as_before_and_raises_its_level(ended, 
         expected = json.loads((FOLDER / "56a6b8b9" / "answers.json").read_text())["club:v1"]
         assert [token["logprob"] for token in tokens] == pytest.approx(expected, abs=1e-5)
         assert ada.run("chat", "--max-tokens", "4", "--temperature", "0", typed="Cook 3?\n").strip()
-        assert "goes on at level 16" in olga.run("upgrade", "club", "--raise")
 
         write_chats(bo.folder / "fixes.jsonl", range(4), "ladle")
         bo.run("contribute", "fixes.jsonl")

@@ -54,7 +54,7 @@ def audit(world: MonthsWorld) -> None:
 
 
 def _has_named_manifest(world: MonthsWorld, home: Home) -> bool:
-    """Whether a home has the newest manifest that the run has named. At level 11, two writers can make rivals."""
+    """Whether a home has the newest manifest that the run has named. Without headers, two writers can make rivals."""
     if world.newest is None or not world.newest.manifests:
         return False
     timeline, commit, digest = world.newest.manifests[-1]

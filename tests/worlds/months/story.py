@@ -60,7 +60,7 @@ class Trouble(StrEnum):
     PARTITION = "partition"
     LOST_SHARD = "lost shard"
     UPGRADE = "upgrade"
-    """All homes begin with the release before, and change it one after another. The host then raises the level."""
+    """Every home stops, and repeats its command."""
 
 
 APART = (

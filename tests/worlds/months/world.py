@@ -13,12 +13,9 @@ from unittest.mock import patch
 
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import RunPhase
-from actors.participant.runtime import ParticipantRuntime
 from actors.run_events.checks import WorkDisputed
-from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.core import effects
 from actors.steps.core.setup import StepSetup
-from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.admissions import Approval, spans_of
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.sealing.charter import machine_code
@@ -76,10 +73,7 @@ class MonthsWorld(ClubWorld):
         self._cut_off = set[str]()
         self._quiet_at = 0.0
         self._off_until: dict[str, float] = {}
-        self._upgrades = any(one.trouble is Trouble.UPGRADE for one in story.incidents)
-        self._upgraded = {NEWCOMER}
         with ExitStack() as stack:
-            stack.enter_context(patch("orchestrator.testing.runtime.home.ParticipantRuntime", self._release))
             bucket = stack.enter_context(tempfile.TemporaryDirectory(".checkpoints", dir=SHM if SHM.is_dir() else None))
             stack.enter_context(repeatable_sealing(story.seed))
             stack.enter_context(failing_disks(self._full, self._cut_off))
@@ -111,22 +105,6 @@ class MonthsWorld(ClubWorld):
         if Feature.COMMITTEE in self.story.features:
             setup = replace(setup, committee_size=3)
         return replace(setup, plain_work_bytes=0) if Feature.PACKED_ROUNDS in self.story.features else setup
-
-    def _release(self, spec: ParticipantSpec, *given: Any) -> ParticipantRuntime:
-        is_old = self._upgrades and spec.name not in self._upgraded
-        return partial(ParticipantRuntime, newest_level=NEWEST_LEVEL - is_old)(spec, *given)
-
-    def _raise_level(self) -> None:
-        """Repeat the owner's order, as `tessera upgrade --raise` does, until it is decided."""
-        host = self.founders[0]
-        order = LevelOrder(NEWEST_LEVEL, without_absent=len(self.survivors) < len(self.homes))
-        if self.newest and self.newest.level == NEWEST_LEVEL:
-            self.met.add(Trouble.UPGRADE)
-            return
-        if host.up and host.runtime:
-            signature = self.signatures.sign(order.text(self.spec.run_id))
-            host.inside(host.runtime.raise_level, replace(order, signature=signature))
-        self.kernel.after(2.0, self._raise_level)
 
     def close(self) -> None:
         """Also restore what was replaced."""
@@ -225,10 +203,8 @@ class MonthsWorld(ClubWorld):
         home = self.founders[0 if trouble is Trouble.STOP else number]
         runtime = home.runtime if home.up else None
         if trouble is Trouble.UPGRADE:
-            self._upgraded.add(home.name)
+            self.met.add(trouble)
             trouble = Trouble.SHUTDOWN if runtime else Trouble.POWER_CUT
-            if len(self._upgraded) > len(self.founders):
-                self._later(KILL_S if len(self.survivors) < len(self.homes) else 0.0, self._raise_level)
         match trouble:
             case Trouble.SHUTDOWN if runtime:
                 home.inside(runtime.leave, "it shuts down")

@@ -20,7 +20,6 @@ from typing import Any
 from actors.interface.fault_schedule import Fault as Scheduled
 from actors.interface.fault_schedule import Lie, parse_all
 from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.step_state import FINITE_LEVEL
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.testing.network import Quality
@@ -132,8 +131,7 @@ def build(
     faults = random_faults(rng, names, FAULTS_S, rng.choice([2, 4, 4, 8]))
     if disk.random() < 0.3:
         faults += stage_dies(disk, [name for name in names if name.startswith(f"s{disk.randrange(len(layout))}")], 25.0)
-    if world.setup.newest_level >= FINITE_LEVEL:
-        faults += random_glitches(seed, names, FAULTS_S)
+    faults += random_glitches(seed, names, FAULTS_S)
     return world, sorted(faults, key=lambda fault: fault.at)
 
 

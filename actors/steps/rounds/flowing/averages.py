@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import chain
-from statistics import median_low
 
 from actors.run_events.flow import CodecNotLearned
 from actors.steps.averaging import allreduce
@@ -17,7 +16,7 @@ from actors.steps.averaging.ownership import FEWEST_PARTS, grid_weights, weights
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.flow_orders import CROWD_LEVEL, LINKS_LEVEL, FlowAverage, StageParts, SumsSource
+from actors.steps.consensus.flow_orders import FlowAverage, StageParts, SumsSource
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.round_trace import AveragedChunks
@@ -147,8 +146,7 @@ class FlowAverages(RoundAverages):
 
     def _counts_links(self, senders: Sequence[str]) -> bool:
         """Whether sums enter a site once, and shares follow its link. Signed sums and grids have ways of their own."""
-        context = self._context
-        return context.decision.level >= LINKS_LEVEL and not self._signs and not flowing_grid_of(context, len(senders))
+        return not self._signs and not flowing_grid_of(self._context, len(senders))
 
     def _sharing(self, stage: int, counts: dict[str, int]) -> Sharing:
         context = self._context
@@ -166,7 +164,7 @@ class FlowAverages(RoundAverages):
         """Return the founder that checks the sums, a holder if possible. A single part has no sums to speak of."""
         context = self._context
         has_sums = len(senders) > 1 and not context.decision.contributors.isdisjoint(senders)
-        if not has_sums or context.decision.level < CROWD_LEVEL or flowing_grid_of(context, len(senders)):
+        if not has_sums or flowing_grid_of(context, len(senders)):
             return ""
         stalls = self._memory.led.stalls
         return min(founders_among(context, group), key=lambda peer: (stalls[peer], not context.is_holder(peer)))
@@ -176,9 +174,9 @@ class FlowAverages(RoundAverages):
         return grid_weights(rates) if flowing_grid_of(self._context, len(group)) else weights_for(rates)
 
     def _owners(self, group: Sequence[str], senders: Sequence[str]) -> dict[str, int]:
-        """Return `_shares` without those who should not add. A newcomer's uplink may be too thin for sums."""
+        """Return the weights of the owners, where `_sharing` has none. A newcomer's uplink may be too thin for sums."""
         context = self._context
-        weights = self._shares(group, senders)
+        weights = dict(zip(senders, self._weights(senders) or [1] * len(senders), strict=True))
         able = {peer: weight for peer, weight in weights.items() if peer not in self._memory.standings.adding_nothing}
         contributors = context.decision.contributors.intersection(senders)
         able = {peer: able[peer] for peer in able if not (peer in contributors and self._memory.led.stalls[peer])}
@@ -188,30 +186,6 @@ class FlowAverages(RoundAverages):
         if any(able.values()):
             return able
         return {max(founders_among(context, group), key=able.__contains__): 1}
-
-    def _shares(self, group: Sequence[str], senders: Sequence[str]) -> dict[str, int]:
-        """Return the weights of the owners, where `_sharing` has none.
-
-        Before `LINKS_LEVEL`, holders add chunks by their uplinks alone, unless they have held up this round. They add
-        none where sums are signed, because a signature is checked by the group that has reported.
-        """
-        context = self._context
-        memory = self._memory
-        if context.decision.level >= LINKS_LEVEL or self._signs or flowing_grid_of(context, len(senders)) is not None:
-            return dict(zip(senders, self._weights(senders) or [1] * len(senders), strict=True))
-        rates = dict(zip(senders, context.speeds.uplinks(senders), strict=True))
-        usual = median_low(rates.values())
-        listeners = [peer for peer in group if peer not in rates]
-        for peer in listeners:
-            adds = context.is_holder(peer) and not memory.led.stalls[peer] and not memory.standings.probes(peer)
-            (measured,) = context.speeds.uplinks([peer])
-            rates[peer] = memory.holder_rates.rate(peer, measured, usual) if adds else 0.0
-        founders = founders_among(context, senders)
-        if len(senders) < FEWEST_PARTS and 0 < len(founders) < len(senders):
-            # The first home of a stage sends only its part, and the lab's processors share the sums.
-            return dict.fromkeys([*founders, *filter(rates.__getitem__, listeners)], 1)
-        weights = weights_for(list(rates.values()), range(len(senders), len(rates)))
-        return dict(zip(rates, weights or [1] * len(rates), strict=True))
 
     def _resumption(self, stage: int, workers: Sequence[str], length: int) -> tuple[int, Sequence[str]]:
         """Return the chunks that a stage keeps, and who has them. No stranger makes the others begin again."""
@@ -240,7 +214,7 @@ class FlowAverages(RoundAverages):
         self.members = frozenset(peer for group in groups.values() for peer in group)
         work = {peer: memory.ledger.work_of(peer) for peer in self.members}
         needed = memory.standings.needed_uplink
-        part_s = context.setup.part_bytes / needed if needed and context.decision.level >= CROWD_LEVEL else 0.0
+        part_s = context.setup.part_bytes / needed if needed else 0.0
         parts = {}
         weights = {}
         gaps = {}
@@ -427,7 +401,6 @@ class FlowAverages(RoundAverages):
             running.is_broken = True
             running.was_held_up_by(peer)
             led.stalls[peer] += 1
-            self._memory.holder_rates.was_late(peer)
             if led.stalls[peer] >= MAX_STALLS and self._memory.ledger.work_of(peer):
                 self._memory.suspend(peer, Fault.UPLINK)
 
@@ -461,7 +434,7 @@ class FlowAverages(RoundAverages):
         may_have_recovered = self._memory.standings.probes(peer) and not context.faults.has_strike(peer)
         if not (is_heard(context, peer) or may_have_recovered):
             return True
-        if context.decision.level < LINKS_LEVEL or peer not in context.decision.contributors:
+        if peer not in context.decision.contributors:
             return False
         return peer in self._memory.unready or context.speeds.has_downlink(peer)
 
@@ -548,12 +521,9 @@ class FlowAverages(RoundAverages):
     def _with_standings(self, record: CommitRecord, *, codec_learned: bool) -> CommitRecord:
         """Add what the report and the door need to know."""
         context = self._context
-        if context.decision.level < CROWD_LEVEL:
-            return record
         slowest = sorted((rate, peer) for peer, rate in self._memory.standings.standing_by.items())[:MAX_NAMED]
         standing_by = tuple((context.name(peer), rate) for rate, peer in slowest)
         thin = tuple(context.name(peer) for _, peer in slowest if context.speeds.is_downlink_slower(peer))
-        thin = thin if context.decision.level >= LINKS_LEVEL else ()
         codec_learned = codec_learned and hands_on_sums(context)
         return replace(record, codec_learned=codec_learned, standing_by=standing_by, thin_downlinks=thin)
 

@@ -15,7 +15,7 @@ import numpy as np
 from actors.steps.averaging.codec_sketch import sum_spans
 from actors.steps.averaging.formats import format_of_step
 from actors.steps.averaging.messages import CodecSums, CodecSumsRequest
-from actors.steps.consensus.flow_orders import CROWD_LEVEL, SumsSource
+from actors.steps.consensus.flow_orders import SumsSource
 from actors.steps.core.arrays import Float32, KeptGradient, average_digest, digest, largest_chunk
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
@@ -34,7 +34,7 @@ def hands_on_sums(context: StepContext) -> bool:
     """Whether the run has a codec that learns, and members that can take over its sums."""
     setup = context.setup
     learns = any(may_learn_sums(setup.codec.at(boundary)) for boundary in range(setup.stages - 1))
-    return learns and bool(setup.gradient_layouts) and context.decision.level >= CROWD_LEVEL
+    return learns and bool(setup.gradient_layouts)
 
 
 @dataclass

@@ -6,7 +6,6 @@ from dataclasses import replace
 from functools import cached_property
 
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.flow_orders import CROWD_LEVEL
 from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, StartAveraging
 from actors.steps.core.part import Part
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
@@ -95,7 +94,7 @@ class FlowingRounds(RoundKind):
 
     @property
     def has_routine_checks(self) -> bool:
-        return self._context.decision.level >= CROWD_LEVEL
+        return True
 
     def meets_common_weights(self, index: int, *, is_in_first_plan: bool) -> bool:
         return index < self._context.setup.num_microbatches

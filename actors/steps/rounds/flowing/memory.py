@@ -12,7 +12,7 @@ from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.flow_orders import LINKS_LEVEL, SumsSource
+from actors.steps.consensus.flow_orders import SumsSource
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.consensus.round_trace import AveragedChunks
 from actors.steps.core.fault_kinds import Fault
@@ -26,7 +26,6 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.core.useful_uplink import LAB_UPLINK, MBIT
 from actors.steps.faults.judge import enter_fault, tell
 from actors.steps.pipeline.messages import PassLog
-from actors.steps.rounds.flowing.holder_rates import HolderRates
 from actors.steps.rounds.flowing.ledger import RoundLedger
 from actors.steps.rounds.flowing.own_link import OwnLink
 from actors.steps.rounds.flowing.pace import Pace
@@ -182,7 +181,6 @@ class FlowMemory(Part):
         """The newest step in which microbatches have missed their deadline."""
         self.standings = Standings(context)
         self.route_losses = RouteLosses()
-        self.holder_rates = HolderRates()
         self.site_rates = SiteRates()
         self.unready: set[str] = set()
         """The listeners without which the last round was committed."""
@@ -207,7 +205,6 @@ class FlowMemory(Part):
             self.step_s = record.work_seconds / (record.commit - record.step)
         self._note_site_peaks(change.decision)
         self._note_site_floors(change.decision)
-        self.holder_rates.end_round()
         self.site_rates.end_round()
         self.pace.end_round()
         self.standings.end_round()
@@ -276,7 +273,7 @@ class FlowMemory(Part):
         """Take the rate that a member reports with its average; 0 if its downlink has not held it back."""
         context = self._context
         member = context.view.member(peer)
-        if context.decision.level < LINKS_LEVEL or member is None or self.led.drained_at is None:
+        if member is None or self.led.drained_at is None:
             return
         first_at = self.led.first_ready_at.get(member.stage, context.now)
         if peer in context.decision.contributors and not self.ledger.work_of(peer):

@@ -18,8 +18,6 @@ from actors.steps.averaging.codec_sketch import sketches_of
 from actors.steps.averaging.formats import AverageFormat
 from actors.steps.averaging.grid import flowing_grid_of, seated
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize, SlicesLate, SumFault, SumsRefused
-from actors.steps.consensus.commit_record import FAULTS_LEVEL
-from actors.steps.consensus.flow_orders import CROWD_LEVEL
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.core.arrays import Chunk, Float32
@@ -173,7 +171,6 @@ class FlowPartRules(PartRules):
             resumable=True,
             counted=parts,
             probes=me.peer_id in ordered.probing,
-            skips_idle=context.decision.level >= CROWD_LEVEL,
             sites=ordered.sites,
         )
 
@@ -252,7 +249,7 @@ class FlowPartRules(PartRules):
 
     def _tell_voters(self, watch: _Watch, peer: str, fault: SumFault) -> None:
         context = self._context
-        if context.decision.level >= CROWD_LEVEL and context.me.peer_id not in context.decision.contributors:
+        if context.me.peer_id not in context.decision.contributors:
             context.send_voters(SumsRefused(context.step_id, watch.attempt, peer, fault))
 
     def finish(self, order: StartAveraging, done: CompletedAverage, report: Callable[[CompletedAverage], None]) -> None:
@@ -267,9 +264,7 @@ class FlowPartRules(PartRules):
 
     @property
     def probed_by(self) -> tuple[str, ...]:
-        """Earlier levels lack the field."""
-        context = self._context
-        return tuple(sorted(self._probed_by & context.view.peers)) if context.decision.level >= FAULTS_LEVEL else ()
+        return tuple(sorted(self._probed_by & self._context.view.peers))
 
     def sketches(self, order: StartAveraging, average: Float32) -> tuple[tuple[float, ...], ...]:
         """Only founders learn the seed."""

@@ -17,7 +17,7 @@ from actors.run_events.flow import ValidationSkipped
 from actors.steps.claims.speeds import learn_speeds, note_trip
 from actors.steps.claims.validations import Validations
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.flow_orders import LINKS_LEVEL, FlowState
+from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.fault_kinds import Fault
@@ -285,7 +285,7 @@ class FlowPlanner(RoundPlanner):
     @property
     def _allows_for_gathering(self) -> bool:
         """In a large mesh, the origins and the last stage gather their results for a heartbeat."""
-        return self._context.is_large and self._context.decision.level >= LINKS_LEVEL
+        return self._context.is_large
 
     def _due(self) -> list[Key]:
         """Return the microbatches to release now."""
@@ -563,7 +563,7 @@ class FlowPlanner(RoundPlanner):
     def _note_transit(self, times: list[float]) -> None:
         """Take what trips need beyond the time that the replicas' speeds suggest."""
         context = self._context
-        if context.decision.level >= LINKS_LEVEL and (shortest_s := self.memory.pace.shortest_s):
+        if shortest_s := self.memory.pace.shortest_s:
             expected_s = trip_times(context.setup, times)[0] * context.setup.tokens_per_microbatch
             context.speeds.transit_s = max(0.0, USUAL_TRIP * shortest_s - expected_s)
 

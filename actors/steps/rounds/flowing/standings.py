@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
 
-from actors.steps.consensus.commit_record import FAULTS_LEVEL
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.core.fault_kinds import USUAL_ROUNDS, Fault
 from actors.steps.core.measured_speeds import SLOWEST_UPLINK
@@ -118,7 +116,7 @@ class Standings:
         if context.speeds.links([peer])[0] > SLOWEST_UPLINK:
             return True
         is_reset = context.faults.was_suspended(peer) and not context.speeds.is_downlink_slower(peer)
-        return context.decision.level >= LINKS_LEVEL and not is_reset
+        return not is_reset
 
     def end_round(self) -> None:
         """Forget those who have gone."""
@@ -129,8 +127,6 @@ class Standings:
     def note_probes(self, reports: Mapping[str, ReadyToCommit]) -> None:
         """Take the reports with which a round ends. A false word for a member costs no more than a try with it."""
         context = self._context
-        if context.decision.level < FAULTS_LEVEL:
-            return
         heard = {peer for sender, report in reports.items() for peer in report.probed_by if peer != sender}
         unheard = (peer for peer in context.decision.contributors if peer not in heard or peer not in reports)
         self._unheard = {peer: self._unheard.get(peer, 0) + 1 for peer in unheard if self.probes(peer)}

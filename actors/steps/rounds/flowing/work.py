@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, replace
 
 from actors.run_events.flow import WorkLeftOut
 from actors.steps.consensus.committed_view import Route
-from actors.steps.consensus.flow_orders import LINKS_LEVEL
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.receipts import Work, seen_work
@@ -254,9 +253,8 @@ class FlowWork(RoundWork):
 
     @property
     def _senders_set_pace(self) -> bool:
-        context = self._context
-        reported = context.plan.reported
-        return context.decision.level >= LINKS_LEVEL and not (reported and reported.profile.down_bytes_per_s)
+        reported = self._context.plan.reported
+        return not (reported and reported.profile.down_bytes_per_s)
 
     def after_result(self) -> None:
         """It may have been the round's last one."""

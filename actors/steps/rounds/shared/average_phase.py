@@ -125,8 +125,6 @@ class BaseAveragePhase(Phase):
             context.faults.excuse_round()
         for peer, how in outcome.contradicting.items():
             self._slot.exclude(peer, how, outcome.fault or Fault.EXCLUDED)
-        if outcome.spoilt:
-            planner.discard_all(self._slot.broadcast.number + 1)
         if outcome.fatal:
             self._fail(outcome)
             return self.name

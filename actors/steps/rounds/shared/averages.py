@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from actors.steps.averaging.grid import SEATING_LEVEL, Grid, grid_of, seated
+from actors.steps.averaging.grid import Grid, grid_of, seated
 from actors.steps.averaging.ownership import grid_weights, weights_for
 from actors.steps.claims.losses import bounded_losses
 from actors.steps.claims.reports import bounded_reports
@@ -56,8 +56,6 @@ class AveragingOutcome:
     """Members without which the step continues, as they contradict others again and again -> how."""
     disputed: tuple[int, ...] = ()
     """Stages whose replicas report different parameters again and again, without a majority."""
-    spoilt: bool = False
-    """Whether the others must discard their gradients, too, since those that are left out may have spoilt them."""
     fault: Fault | None = Fault.EXCLUDED
     """What is held against the `contradicting`; None if they are only suspects."""
 
@@ -86,7 +84,6 @@ class RoundAverages(ABC):
         """Members that have reported progress since the round last got more time."""
         self._wrong = 0
         """How often the reports did not match in this slot."""
-        self._was_spoilt = False
         self._counted_at = 0.0
         """When every stage had counted every microbatch."""
 
@@ -99,7 +96,7 @@ class RoundAverages(ABC):
         rates = context.speeds.uplinks(group)
         if grid_of(context, len(group)) is None:
             return weights_for(rates)
-        return grid_weights(rates) if context.decision.level >= SEATING_LEVEL else ()
+        return grid_weights(rates)
 
     @property
     def can_resume(self) -> bool:
@@ -237,11 +234,6 @@ class RoundAverages(ABC):
         if diverged and len(infinite) <= self._context.view.tolerated:
             left_out = dict.fromkeys(infinite, "it alone reports a gradient that is not finite")
         contributors = self._context.decision.contributors & self._context.view.peers
-        is_open = bool(self._context.decision.contributors)
-        if diverged and is_open and not (self._was_spoilt or self._context.tests_values):
-            self._was_spoilt = True  # one that has sent values that are not finite may be in any stage, or gone
-            reasons = dict.fromkeys(sorted(contributors), "the founders repeat the round alone")
-            return AveragingOutcome(error=error, diverged=True, contradicting=reasons, spoilt=True, fault=None)
         fault = Fault.EXCLUDED if left_out else None
         if not left_out:  # contributors must not end the run
             suspects = sorted(contributors.intersection(self.reports))

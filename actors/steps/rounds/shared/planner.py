@@ -16,8 +16,6 @@ from actors.steps.planning.round_progress import RoundProgress
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 Key = tuple[Purpose, int]
-VALIDATED_LEVEL = 12
-"""From this protocol level on, `StartAveraging` may have validation losses."""
 
 
 class RoundPlanner(ABC):
@@ -67,7 +65,7 @@ class RoundPlanner(ABC):
         """See `StartAveraging.validated`. A round of one step has no second plan."""
         context = self._context
         is_needed = self.round.is_local and not (self.closing or context.plan.validated)
-        return tuple(self._losses()) if is_needed and context.decision.level >= VALIDATED_LEVEL else ()
+        return tuple(self._losses()) if is_needed else ()
 
     @property
     def validated_tally(self) -> PairTally:
@@ -117,11 +115,3 @@ class RoundPlanner(ABC):
         if steps.checks(self._context.step):
             return 2 * steps.compared
         return setup.validation_microbatches * self._validates
-
-    def discard_all(self, number: int) -> None:
-        """Let order `number` tell all workers to discard their gradients."""
-        member_reports = self._member_reports
-        for peer in member_reports.workers():
-            member_reports.resetting[peer] = number
-            member_reports.counted.forget(peer)
-        self.round.losses.clear()

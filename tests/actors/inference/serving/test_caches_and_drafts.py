@@ -161,11 +161,3 @@ def added_fields(value):
     parts = {one: getattr(value, one.name) for one in fields(value)} if is_dataclass(value) else {}
     own = {one.name for one, part in parts.items() if one.metadata and part != one.default}
     return own.union(*map(added_fields, parts.values()))
-
-
-@pytest.mark.parametrize("level", [10, 11])
-def test_a_run_of_the_previous_level_sends_nothing_that_its_older_members_would_ignore(level):
-    world = World([1, 1], level=level, park_ticks=100, **DRAFTS)
-    cached_tokens(world, next_turn(CHAT, world.answer(CHAT)))
-    assert (world.answer(replace(CHAT, min_p=0.1)).refusal is None) == (level == 11)
-    assert bool(added_fields(tuple(world.sent))) == (level == 11)

@@ -18,7 +18,6 @@ from actors.inference.serving.requests import RouteEnded
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.core import effects, events
-from actors.transport.wire.levels import NEWEST_LEVEL
 from sharding.generation.batch import BLOCK, NO_TOKEN, BatchResult, blocks_for
 from sharding.sampling.rule import Score
 
@@ -80,7 +79,7 @@ class Node:
 class World:
     """Participants are named `s1r0`. `delays`: of all that a participant sends or gets."""
 
-    def __init__(self, layout, *, delays=None, device="", level=NEWEST_LEVEL, row_s=0.0, draft_s=0.002, **settings):
+    def __init__(self, layout, *, delays=None, device="", row_s=0.0, draft_s=0.002, **settings):
         self.row_s, self.draft_s, self.acceptance, self._rng = row_s, draft_s, 0.8, random.Random(0)
         values = {"max_context": 2000, "cache_bytes": 10_000, "max_requests": 16} | settings
         self.setup = ServingSetup(len(layout), VOCAB, bytes_per_token=(1,) * len(layout), **values)
@@ -92,7 +91,7 @@ class World:
         for name, stage in places.items():
             protocol = ServingProtocol(self.setup, name, lambda peer, name=name: 2 * self._delay(name, peer), 0, device)
             self.nodes[name] = Node(protocol, stage)
-            self.handle(name, serving.Situation(view, stage, 0, is_built=True, held=0, level=level))
+            self.handle(name, serving.Situation(view, stage, 0, is_built=True, held=0))
             for peer in places:
                 self.handle(name, events.PeerUp(peer))
             self.after(self.setup.tick_s, self._tick, name)

@@ -66,9 +66,8 @@ def test_a_file_of_another_format_is_refused_with_one_sentence(tmp_path: Path) -
         AcceptorFile(path, "run").read()
 
 
-@pytest.mark.parametrize("header", [{"format": FORMAT + 1}, {"format": FORMAT, "level": 1000}])
-def test_a_file_of_a_later_release_is_refused_and_not_lost(tmp_path: Path, header: dict[str, int]) -> None:
-    data = pack({**header, "run_id": "run", "state": "unknown to this release"})
+def test_a_file_of_a_later_release_is_refused_and_not_lost(tmp_path: Path) -> None:
+    data = pack({"format": FORMAT + 1, "run_id": "run", "state": "unknown to this release"})
     (tmp_path / "vote").write_bytes(hashlib.blake2b(data, digest_size=16).digest() + data)
     with pytest.raises(acceptor_file.AcceptorNewerError, match="Install"):
         AcceptorFile(tmp_path / "vote", "run").read()

@@ -77,7 +77,7 @@ def test_codecs_learn_only_from_sums_that_both_sides_have(factor, agrees):
 
 def test_replicas_agree_on_owners_and_rounding_although_a_listener_has_left_between_their_beginnings():
     def begun(counts, weights):
-        settings = {"counted": CountedParts(counts, 4, 44), "weights": weights, "skips_idle": True}
+        settings = {"counted": CountedParts(counts, 4, 44), "weights": weights}
         reduce = ClippedAllReduce(list(counts), "b", np.ones(44, np.float32), **settings)
         return [*map(reduce.owner, range(100))], reduce.key_of("a"), reduce.key_of("b")
 

@@ -24,7 +24,7 @@ PROFILE = StepProfile(seconds=10.0, forward=4.0, flops=1e9, peak_flops=1e12, pea
 def open_run(**changes):
     """The contributors b, c and d serve the first stage beside the leader a. The founder e has the last one."""
     tickets = {f"ticket-{peer}": peer for peer in "bcd"}
-    decision = replace(decision_of(voters(a=0, b=0, c=0, d=0, e=1)), reserved=(1,), tickets=tickets, level=16)
+    decision = replace(decision_of(voters(a=0, b=0, c=0, d=0, e=1)), reserved=(1,), tickets=tickets)
     context = context_of(replace(decision, slot=4), now=10.0, **changes)
     context.setup = replace(context.setup, layout=replace(context.setup.layout, reserved_stages=[-1]))
     return context

@@ -251,11 +251,10 @@ def test_a_proposal_that_a_quorum_has_accepted_is_taken_like_any_decision() -> N
     assert [m.peer_id for m in desk.core.context.view.members] == ["a", "c"]
 
 
-@pytest.mark.parametrize("level", [14, 15])
-def test_downlinks_are_learned_from_level_15_on(level):
+def test_downlinks_are_learned_from_flowing_rounds():
     local = LocalSteps((1.0,), (0.1,), 4, {}, flows=True)
     record = commit_record(3, local_steps=local, profiles={"A": StepProfile(seconds=1.0, down_bytes_per_s=1e4)})
     desk = desk_of()
-    desk.hear("c", Decided(next_commit(record=record, level=level)))
+    desk.hear("c", Decided(next_commit(record=record)))
     assert desk.core.step == 4
-    assert desk.core.context.speeds.has_downlink("a") == (level == 15)
+    assert desk.core.context.speeds.has_downlink("a")

@@ -40,13 +40,13 @@ def through(one: StepContext, made: StageWorker, index: int, loss: float = 0.5) 
 def test_a_middle_stage_computes_forward_then_backward_and_counts_the_loss_it_received() -> None:
     one, made = worker("s1a", 4)
     (job,) = jobs(one)
-    assert job == Job(JobKind.FORWARD, STEP, 4, Purpose.TRAIN, ("in 4",), job.number)
+    assert job == Job(JobKind.FORWARD, STEP, 4, Purpose.TRAIN, ("in 4",), job.number, tests_values=True)
     finish(made, job, loss=9.0)
     assert mail(one, Forward) == [("s2a", forward(4, 2, ROUTE))]
     assert made.counted == {}, "the gradient is not there yet"
     made.backward("s2a", Backward(STEP, 4, 1, 0.75, ROUTE), ("gradient",))
     job = jobs(one)[-1]
-    assert job == Job(JobKind.BACKWARD, STEP, 4, Purpose.TRAIN, ("gradient",), job.number)
+    assert job == Job(JobKind.BACKWARD, STEP, 4, Purpose.TRAIN, ("gradient",), job.number, tests_values=True)
     finish(made, job, loss=9.0, tensors=("input gradient",))
     assert made.counted == {4: 0.75}
     sent, weights = one.out[-2:]

@@ -249,9 +249,8 @@ def test_a_record_has_the_largest_attention_logit(logits: tuple[float, float], e
     assert ("max_attention_logit" in record.to_dict()) == (expected is not None)
 
 
-@pytest.mark.parametrize("level", [14, 15])
-def test_no_report_brings_the_fields_of_a_later_level_into_a_record(level):
+def test_a_record_has_the_figures_of_both_directions_of_a_link():
     sent = StepProfile(seconds=4.0, down_bytes_per_s=1e4, sending=1.0, receiving=1.0)
-    leader = context_of(decision_of(TWO_BY_TWO, level=level))
+    leader = context_of(decision_of(TWO_BY_TWO))
     record = commit_record(leader, {"b": prepared_of((), profile=sent)}, 5.0, [1.0], [], [], 0.0)
-    assert record.profiles == {"B": sent if level == 15 else StepProfile(seconds=4.0)}
+    assert record.profiles == {"B": sent}

@@ -58,11 +58,11 @@ def test_each_nth_step_and_the_closing_step_validate_and_the_closing_step_does_n
 
 
 @pytest.mark.parametrize(
-    ("level", "interval", "in_plan", "wanted"),
-    [(12, 4, (), (3.0,)), (11, 4, (), ()), (12, 1, (), ()), (12, 4, (3.0,), ())],
+    ("interval", "in_plan", "wanted"),
+    [(4, (), (3.0,)), (1, (), ()), (4, (3.0,), ())],
 )
-def test_the_order_to_average_has_a_local_rounds_validation_if_no_plan_has_had_it(level, interval, in_plan, wanted):
-    decision = replace(decision_of(MEMBERS, step=4), level=level)
+def test_the_order_to_average_has_a_local_rounds_validation_if_no_plan_has_had_it(interval, in_plan, wanted):
+    decision = decision_of(MEMBERS, step=4)
     averaging = AveragingConfig(interval=interval)
     context = context_of(decision, validate_every=1, validation_microbatches=1, averaging=averaging)
     planner = Planner(context, survey_of(context, **{peer: report_of(held=4) for peer in "abcd"}))

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.steps.consensus.leader_messages import AWAITED_LEVEL, LabsAwaited
+from actors.steps.consensus.leader_messages import LabsAwaited
 from actors.steps.core.effects import Send
 from actors.steps.view_change.absent_labs import awaited_disks
 from actors.steps.view_change.returning_stages import ReturningLabs
@@ -16,9 +16,9 @@ LABS = voters(a=0, b=1, c=1, d=0)
 REPORTS = {"a": report_of(58, snapshots=(40, 50, 58)), "c": report_of(-1, snapshots=(40,))}
 
 
-def paused(holders="abd", level=AWAITED_LEVEL, **setup):
+def paused(holders="abd", **setup):
     """At step 58, b and d are away, and c is back with its snapshot of step 40."""
-    decision = decision_of(LABS, step=58, holders=tuple(holders), level=level)
+    decision = decision_of(LABS, step=58, holders=tuple(holders))
     context = context_of(decision, hosted=True, awaits_disks=True, **setup)
     context.peers.reachable = {"a", "c"}
     return context, waiting_of(context)
@@ -75,13 +75,12 @@ def test_a_removed_lab_is_not_awaited():
     assert awaited_disks(context, REPORTS, queue, 40) == {}
 
 
-@pytest.mark.parametrize(("level", "told"), [(AWAITED_LEVEL, ["c"]), (AWAITED_LEVEL - 1, [])])
-def test_the_wait_holds_at_the_earlier_level_where_only_the_leader_can_name_the_lab(level, told):
-    context, queue = paused(level=level)
+def test_all_members_that_are_here_learn_which_lab_is_awaited():
+    context, queue = paused()
     reports = survey_of(context, **REPORTS)
     watch = ReturningLabs(context)
     assert watch.apply_policy([1], reports, queue).reason == "stage 1 waits for B"
     watch.tell_awaited(reports, queue)
     message = LabsAwaited({1: ("b",)})
-    assert [effect.to for effect in context.out if isinstance(effect, Send) and effect.message == message] == told
+    assert [effect.to for effect in context.out if isinstance(effect, Send) and effect.message == message] == ["c"]
     assert (message, ()) in context.inbox

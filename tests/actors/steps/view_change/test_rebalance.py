@@ -160,7 +160,7 @@ def test_no_replica_moves_to_a_stage_that_is_too_large_for_it() -> None:
     assert due_move(context, "abcd") == Move("c", 0, 1, 1.0, 2.0)
 
 
-def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000, floor=0.0):
+def open_run(homes, cards, peak=0.0, home=10.0, max_in_flight=1000, floor=0.0):
     """Each stage has this many homes and cards of the lab, which make 30 tokens/s. The last one is reserved."""
     kinds = {"home": homes, "card": cards, "holder": [2] * len(homes)}
     members = [
@@ -173,7 +173,6 @@ def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000, fl
     decision = decision_of(
         members,
         step=30,
-        level=level,
         reserved=(len(homes),),
         spares=tuple(peer for peer in peers if peer.startswith("holder")),
         tickets={f"{peer}/1": peer for peer in peers if peer.startswith("home")},
@@ -200,7 +199,6 @@ def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000, fl
 @pytest.mark.parametrize(
     ("homes", "cards", "changes", "move"),
     [
-        ([9, 9, 9], [0, 0, 0, 6], {"level": 14}, (3, 0)),
         ([12, 12, 12], [0, 0, 0, 7], {}, None),  # the next card would not follow, so another stage is as slow
         ([3, 3, 3], [0, 0, 0, 8], {}, (3, 0)),  # three cards together double the speed
         ([12, 8, 12], [0, 0, 0, 8], {"peak": 1000.0}, (3, 1)),
@@ -210,7 +208,6 @@ def open_run(homes, cards, level=15, peak=0.0, home=10.0, max_in_flight=1000, fl
         ([12, 12, 8], [0, 0, 0, 8], {"peak": 80.0}, (3, 2)),  # next to the last stage, a card needs no more of it
         ([12, 0, 12], [0, 0, 0, 8], {"peak": 1.0}, (3, 1)),
         ([9, 9, 9], [0, 1, 0, 4], {}, (1, 3)),  # it gains nothing there, and takes the link
-        ([9, 9, 9], [0, 1, 0, 4], {"level": 14}, None),
         ([15, 11, 15], [0, 1, 0, 4], {}, None),  # its stage would become the slowest
         ([10, 10, 12], [0, 1, 0, 4], {}, None),  # the first stage may only have had a bad round
     ],

@@ -325,9 +325,9 @@ def test_a_deadline_in_the_tick_of_a_review_plans_nothing_with_a_lost_member(mon
     assert may_plan and not any(may_plan)
 
 
-@pytest.mark.parametrize("changes", [{"newest_level": 12}, {"consensus": ConsensusConfig(liars=1, check_share=0.0)}])
-def test_rounds_stay_exact_where_they_cannot_flow(changes):
-    assert not OpenStepWorld(1, (2, 2), holders=0, **changes).next_round().local_steps.flows
+def test_rounds_stay_exact_where_voters_may_lie():
+    consensus = ConsensusConfig(liars=1, check_share=0.0)
+    assert not OpenStepWorld(1, (2, 2), holders=0, consensus=consensus).next_round().local_steps.flows
 
 
 @pytest.mark.slow

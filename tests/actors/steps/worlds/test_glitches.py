@@ -137,13 +137,6 @@ def test_false_accusations_exclude_few_members_for_one_step_and_copies_count_onc
     assert not said(world, "suspended")
 
 
-def test_an_earlier_level_sends_no_new_message():
-    world = started((2, 2), newest_level=12)
-    engine(world, "s1r0").accumulated[0] = np.nan
-    assert world.settle(300) == ""
-    assert said(world, "excluded") and not said(world, "not-finite")
-
-
 def open_world(*, flowing: bool = True, **changes) -> OpenStepWorld:
     averaging = AveragingConfig(3, growth=0, flowing=flowing)
     world = (FlowWorld if flowing else OpenStepWorld)(1, (1, 1), 0, averaging=averaging, **changes)

@@ -46,12 +46,6 @@ def test_a_new_leader_continues_a_round_from_packed_reports_and_each_microbatch_
     assert not world.notes["reset"]
 
 
-def test_a_run_below_level_12_packs_nothing():
-    world = PackedWorld(1, [2, 2], steps=8, plain_work_bytes=0, newest_level=11)
-    assert world.settle(600) == ""
-    assert world.packed == {0: False}
-
-
 def test_a_round_ends_early_when_its_routes_fill_their_room(monkeypatch):
     monkeypatch.setattr(round_progress, "SURELY_FITS", 0)
     monkeypatch.setattr(round_progress, "FULL", 40 / 2**20)
@@ -60,8 +54,7 @@ def test_a_round_ends_early_when_its_routes_fill_their_room(monkeypatch):
     assert len(world.rounds) > 1 and world.rounds[-1][1] == 8
 
 
-@pytest.mark.parametrize(("level", "is_spared"), [(11, False), (12, True)])
-def test_slow_uplinks_in_a_grid_send_their_vector_once_and_add_nothing(level, is_spared):
+def test_slow_uplinks_in_a_grid_send_their_vector_once_and_add_nothing():
     slow = {"s0r1", "s0r4", "s0r6"}
     slices = Counter()
 
@@ -74,9 +67,7 @@ def test_slow_uplinks_in_a_grid_send_their_vector_once_and_add_nothing(level, is
             slices[name, effect.message.step_id] += len(effect.payload[0])
         return [effect]
 
-    world = StepWorld(
-        1, (9,), make=make, meddle=meddle, steps=2, num_microbatches=9, averaging_links=4, newest_level=level
-    )
+    world = StepWorld(1, (9,), make=make, meddle=meddle, steps=2, num_microbatches=9, averaging_links=4)
     assert world.settle(600) == ""
     vector = min(slices.values())
-    assert ({slices[name, 1] for name in slow} == {vector}) is is_spared
+    assert {slices[name, 1] for name in slow} == {vector}

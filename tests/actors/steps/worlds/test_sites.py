@@ -14,7 +14,6 @@ from actors.steps.core.useful_uplink import MBIT
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds.flowing.sharing import sharing_of
 from benchmarks.open.world import OpenRunWorld
-from sharding.train_config import LostStagePolicy
 from tests.actors.steps.worlds.small_runs import home, small_run
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes, workers
 
@@ -79,20 +78,6 @@ def test_each_sum_enters_a_site_once_and_all_its_members_have_the_average(change
     assert is_whole(world, world.next_round())
     assert set(world.entered.values()) == {1} and world.passers
     assert world.rounds[-1][1].view.peers == set(world.rounds[-1][1].holders)
-
-
-def test_a_released_run_comes_back_at_its_level_with_a_copy_for_each_holder_and_holders_that_add():
-    world = Sites(newest_level=14, part_host_s=1.0, part_bytes=1000, on_stage_lost=LostStagePolicy.WAIT)
-    world.setup = replace(world.setup, newest_level=15)
-    for node in world.up():
-        world.fault("kill", node, 5.0)
-    world.next_round()
-    world.entered.clear()
-    world.owners.clear()
-    assert workers(world.next_round()) == workers(world.clean)
-    assert {node.core.context.setup.newest_level for node in world.up()} == {15}
-    assert world.rounds[-1][1].level == 14
-    assert max(world.entered.values()) == 2 and world.owners >= {"s0h0", "s0h1"}
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "silent"])

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.participant.stored_proofs import HEADS_LEVEL, StoredProof, as_stored, post_views
+from actors.participant.stored_proofs import as_stored, post_views
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
@@ -17,14 +17,14 @@ from orchestrator.telemetry.ledger.ledger_file import Ledger
 from tests.orchestrator.open_run.public_page.open_run import OpenRun
 
 
-def stored_views(folder, machines, level=HEADS_LEVEL):
+def stored_views(folder, machines):
     """Return a store and its changes of view: the founding, one that admits these machines, and six with one each."""
     store = Store.open(str(folder / "store"))
     owner = PrivateKey("owner")
     with contextlib.closing(OpenRun(folder)) as run:
         run.start(owner=str(owner.public))
         for count in (machines, *[1] * 6):
-            run.admit(count, view_number=run.newest.view_number + 1, level=level)
+            run.admit(count, view_number=run.newest.view_number + 1)
     post_genesis(store, run.genesis, owner.sign(endorsement_text("open", run.genesis.authority)))
     changes = list(Ledger(run.report))
     for number, change in enumerate(changes):
@@ -39,11 +39,6 @@ def last_file(store):
 def test_a_change_of_view_has_the_same_size_after_ten_times_the_machines(tmp_path):
     few, many = (len(last_file(stored_views(tmp_path / str(count), count)[0])) for count in (40, 400))
     assert many < 1.1 * few
-
-
-def test_a_run_at_the_level_before_stores_whole_decisions(tmp_path):
-    store, changes = stored_views(tmp_path, 40, HEADS_LEVEL - 1)
-    assert StoredProof.parse(last_file(store)).proven == changes[-1]
 
 
 def test_heads_are_completed_in_any_order_with_few_views_in_memory(tmp_path, monkeypatch):

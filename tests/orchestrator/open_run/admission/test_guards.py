@@ -7,6 +7,7 @@ import pytest
 
 from actors.interface.status import ContributorStatus, RunPhase
 from actors.participant.storage.state_dir import owner_folder
+from actors.transport.connections.messages import PROTOCOL
 from orchestrator.cli.joining.public_line import print_public_line
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
@@ -41,7 +42,7 @@ def opened(*settings, said=None):
 
 
 def ask(service, name, key=EVE, wants="ticket"):
-    request = Request(wants=wants, line=line_of().encode(), name=name, key=key, machine=key, level=13, nonce="")
+    request = Request(wants=wants, line=line_of().encode(), name=name, key=key, machine=key, level=PROTOCOL, nonce="")
     return service.answer(request, "192.0.2.1")
 
 

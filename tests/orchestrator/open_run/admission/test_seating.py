@@ -112,9 +112,8 @@ def test_a_thin_downlink_is_refused_like_a_thin_uplink(door):
 class FullRun:
     """Has seats for the first two of three equal homes, and a round every 200 s."""
 
-    def __init__(self, door, level=15, first_tflops=100.0):
+    def __init__(self, door, first_tflops=100.0):
         self.door = door
-        self.level = level
         self.seating = Seating(shipped("public.max_contributors=2"))
         self.homes = [home(0, 1000, first_tflops), home(1, 1000), home(2, 1000)]
         self.seats = [answer.name for answer in answers(self.seating, door, 1, self.homes[:2])]
@@ -127,7 +126,6 @@ class FullRun:
             stages = {f"s{stage}r0": stage for stage in range(self.seating.setup.stages)} | dict.fromkeys(self.seats, 0)
             status = replace(
                 LAB,
-                level=self.level,
                 contributors=tuple(ContributorStatus(seat, "", 0) for seat in self.seats),
                 votes=(*LAB.votes, *(replace(LAB.votes[0], name=seat) for seat in self.seats[:members])),
                 latest=commit_record(self.now, stages=stages),
@@ -147,16 +145,14 @@ def test_a_seat_without_credit_is_freed_only_for_one_who_waits_and_is_not_retake
     assert "earned no credit in 5 rounds" in run.play(0)
     assert "after an hour" in answers(run.seating, door, run.now + 3500, run.homes[1:2])[0].reason
     assert isinstance(answers(run.seating, door, run.now + 3700, run.homes[1:2])[0], Admitted)
-    assert not FullRun(Door(0, "door", 0, "start"), level=14).play(*[0] * 8)
 
 
-@pytest.mark.parametrize("level", [14, 15])
-def test_a_successor_begins_its_download_while_a_home_stands_by(door, level):
+def test_a_successor_begins_its_download_while_a_home_stands_by(door):
     seating = Seating(shipped("public.max_contributors=1"))
     (seat,) = answers(seating, door, 1, [home(0, 1000)])
     record = commit_record(8, standing_by=((seat.name, 2 * MBIT),), thin_downlinks=(seat.name,))
-    (answer,) = answers(seating, door, 2, [home(1, 1000)], with_home(seat.name, latest=record, level=level))
-    assert isinstance(answer, Admitted) == (level == 15)
+    (answer,) = answers(seating, door, 2, [home(1, 1000)], with_home(seat.name, latest=record))
+    assert isinstance(answer, Admitted)
     assert not door.dismissal_of(home(0))
 
 
@@ -194,8 +190,8 @@ def test_a_home_that_recovers_leaves_only_when_its_successor_computes(door):
     seating = Seating(shipped("public.max_contributors=1"))
     (first,) = answers(seating, door, 1, [home(0, 1000)])
     dip = commit_record(8, standing_by=((first.name, 2 * MBIT),))
-    (second,) = answers(seating, door, 2, [home(1, 1000)], with_home(first.name, latest=dip, level=15))
-    status = replace(with_home(first.name, latest=commit_record(16), level=15), without_stage=(first.name, second.name))
+    (second,) = answers(seating, door, 2, [home(1, 1000)], with_home(first.name, latest=dip))
+    status = replace(with_home(first.name, latest=commit_record(16)), without_stage=(first.name, second.name))
     seating.review(door, 3, status)
     assert not door.dismissal_of(home(0))
     for now in (4, 5):
@@ -206,7 +202,7 @@ def test_a_home_that_recovers_leaves_only_when_its_successor_computes(door):
 
 def suspended_run(seat, commit, fault, rounds, returns_in):
     entry = FaultEntry("peer", seat, fault.name, (0,), rounds, returns_in, is_suspended=True)
-    return with_home(seat, latest=commit_record(commit, faults=(entry,)), level=16)
+    return with_home(seat, latest=commit_record(commit, faults=(entry,)))
 
 
 @pytest.mark.parametrize("waiting", [0, 1])
@@ -218,7 +214,7 @@ def test_a_suspended_machine_leaves_its_seat_to_one_who_waits_and_is_refused_unt
     assert all(isinstance(answer, Admitted) for answer in successors)
     assert bool(door.dismissal_of(faulty)) == bool(waiting)
     if waiting:
-        later = (replace(LAB, latest=commit_record(commit), level=16) for commit in range(2, 9))
+        later = (replace(LAB, latest=commit_record(commit)) for commit in range(2, 9))
         *refusals, last = (answers(seating, door, 3, [faulty], status)[0] for status in later)
         assert all(isinstance(answer, Refused) and not answer.final for answer in refusals)
         assert "6 more rounds" in refusals[0].reason and Fault.SLOW.rule.advice in refusals[0].reason
@@ -233,4 +229,4 @@ def test_a_wrong_program_stays_out_twice_as_long_each_time_even_with_a_new_key(d
         seating.review(door, 1, suspended_run(seat.name, next(commits), Fault.NO_LOG, 14, 15))
         assert f"{rounds_out} more rounds" in door.dismissal_of(home(0))
         for _ in range(rounds_out):
-            seating.review(door, 1, replace(LAB, latest=commit_record(next(commits)), level=16))
+            seating.review(door, 1, replace(LAB, latest=commit_record(next(commits))))

@@ -11,10 +11,12 @@ import pytest
 
 from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
 from actors.participant.storage.state_dir import owner_folder
+from actors.transport.connections.messages import PROTOCOL
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.environment.installation.versions import VERSION
 from orchestrator.open_run.admission import client as client_module
 from orchestrator.open_run.admission import port
 from orchestrator.open_run.admission.accounts import account_check
@@ -52,7 +54,9 @@ def status_of(*speeds, **changes):
         for n, speed in enumerate(replicas)
     ]
     votes = tuple(VoteStatus(one.name, "", 0, "") for one in members)
-    plain = MeshStatus("lab", RunPhase.TRAINING, 1, 9, 1, "", "", tuple(members), (), (), {}, votes=votes, level=12)
+    plain = MeshStatus(
+        "lab", RunPhase.TRAINING, 1, 9, 1, "", "", tuple(members), (), (), {}, votes=votes, has_begun=True
+    )
     return replace(plain, **changes)
 
 
@@ -198,9 +202,9 @@ def test_a_site_without_the_owners_key_admits_while_the_owners_door_is_closed(tm
 
 
 def test_an_old_release_is_told_which_one_it_needs(config, tmp_path, monkeypatch):
-    monkeypatch.setattr(client_module, "NEWEST_LEVEL", 11)
+    monkeypatch.setattr(client_module, "PROTOCOL", 17)
     with opened(config):
-        assert "level 12, such as Tessera 0." in client_of(tmp_path, "Ada").ask("terms").refusal
+        assert f"Tessera {VERSION} (protocol {PROTOCOL}). Install" in client_of(tmp_path, "Ada").ask("terms").refusal
 
 
 def test_the_door_of_another_owner_is_not_believed_and_garbage_gets_no_answer(config, tmp_path):
@@ -280,13 +284,11 @@ def test_a_resume_repeats_many_bans_in_portions_and_the_door_knows_all_at_once(c
     assert portions == [500, 500, 200, 0]
 
 
-@pytest.mark.parametrize("level", [12, 13])
-def test_only_a_release_that_knows_the_splits_of_shards_is_sent_them(config, tmp_path, monkeypatch, level):
-    monkeypatch.setattr(client_module, "NEWEST_LEVEL", level)
+def test_terms_and_tickets_have_the_splits_of_shards(config, tmp_path):
     with opened(replace(config, data=replace(config.data, splits=["held out"]))):
         client = client_of(tmp_path, "Ada")
         sent = [client.ask("terms").terms.settings, Ticket.decode(client.ask("ticket").ticket).settings]
-    assert ["data.splits" in settings for settings in sent] == [level == 13] * 2
+    assert ["data.splits" in settings for settings in sent] == [True, True]
 
 
 def probe(name, padding=MAX_PADDING):
@@ -321,12 +323,10 @@ def test_the_door_keeps_the_best_recent_rate_of_each_direction_but_no_burst():
     assert links.of(probe("Ada")) == (10, 30)
 
 
-def test_downlinks_are_measured_from_level_15_on_and_one_at_a_time(config, tmp_path, monkeypatch):
+def test_downlinks_are_measured_one_at_a_time(config, tmp_path, monkeypatch):
     monkeypatch.setattr(port, "TURN_S", 0.01)
     with opened(config) as service:
         client = client_of(tmp_path, "Ada")
-        assert not client.ask("news", 1000).down_mbps
-        service.look(status_of(level=15))
         send_fast_to_another(service)
         assert client.uplink_mbps() and client.down_mbps
         others = []

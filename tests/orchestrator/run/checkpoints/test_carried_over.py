@@ -15,7 +15,7 @@ from actors.participant.checkpoints import commit_checkpoint
 from actors.steps.core.shard_jobs import Purpose
 from checkpoint.catalog import checkpoint_ids, newest_good
 from checkpoint.format.best_step import BEST, BestStep
-from checkpoint.format.manifest import CHANGES, LEVEL, LOSSES
+from checkpoint.format.manifest import CHANGES, LOSSES
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import RunConfig
@@ -23,7 +23,7 @@ from orchestrator.run.checkpoints.carried_over import resumed_losses, with_earli
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.participants.invitations import write_invitation
-from orchestrator.run.participants.run_settings import for_level, shared_settings_of
+from orchestrator.run.participants.run_settings import shared_settings_of
 from sharding.plan.steering import History
 from tests.actors.participant.test_checkpoint_commit import receipts
 from tests.orchestrator.run.checkpoints.test_changed_settings import config, corpus, resume, samples, spec
@@ -149,7 +149,7 @@ def test_all_sites_begin_alike_and_as_the_release_that_has_invited_them(corpus, 
     write_invitation(config(corpus, *changed), folder, ["127.0.0.1:47001", "127.0.0.1:47002"])
     if is_earlier_invitation:
         roster = json.loads((folder / "roster.json").read_text())
-        del roster[LEVEL]
+        del roster["level"]
         (folder / "roster.json").write_text(json.dumps(roster))
     site = [*changed, f"mesh.invitation_dir={folder}"]
     reading, _ = resume(corpus, *site)
@@ -238,20 +238,19 @@ def test_the_usual_loss_goes_on_unless_a_change_may_raise_the_loss(corpus) -> No
     save(config(corpus, watching), 6, protocol={LOSSES: [1.1, 1.0], "loss": 1.04})
     second, _ = resume(corpus, watching, "optimizer.lr=0.001", "train.microbatch_size=1")
     assert second.checkpoint.resumed_losses == [1.1, 1.0]
-    assert "checkpoint.resumed_losses" in for_level(shared_settings_of(second), 17)
-    assert "checkpoint.resumed_losses" not in for_level(shared_settings_of(second), 16)
+    assert "checkpoint.resumed_losses" in shared_settings_of(second)
     for setting in (f"data.source={rows(corpus, 'b.jsonl')}", "train.seq_len=32", "codec.name=transform"):
         assert not resume(corpus, watching, setting)[0].checkpoint.resumed_losses
 
 
-def test_a_checkpoint_of_an_earlier_release_gives_its_one_loss_but_a_club_of_that_level_no_new_setting(corpus) -> None:
+def test_a_checkpoint_of_an_earlier_release_gives_its_one_loss_also_to_a_club(corpus) -> None:
     save(config(corpus), 6, protocol={"loss": 1.04})
     changed = config(corpus, "train.max_spike_rollbacks=3", "train.microbatch_size=1")
     manifest, _ = newest_good(store(corpus))
     assert resumed_losses(manifest, changed) == [1.04]
     club = replace(changed, checkpoint=replace(changed.checkpoint, keepers=2))
-    assert not resumed_losses(manifest, club) and with_earlier_validation(club, manifest) == club
-    newer = replace(manifest, protocol={LEVEL: 17, LOSSES: [1.0]})
+    assert resumed_losses(manifest, club) == [1.04]
+    newer = replace(manifest, protocol={LOSSES: [1.0]})
     assert resumed_losses(newer, club) == [1.0] and with_earlier_validation(club, newer).train.validation_samples == 16
 
 

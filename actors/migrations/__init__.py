@@ -1,0 +1,1 @@
+"""What participants still have to know of the formats that earlier releases have stored."""
