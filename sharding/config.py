@@ -138,9 +138,6 @@ class ModelConfig:
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """The token id at which `mask_documents` divides a text. It also ends what the model writes. -1: the token in
     which the documents end, which usually is the tokenizer's end-of-text token."""
-    subspace: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
-    """Not recommended, since the model learns far less: all blocks but the last write only into this many channels, a
-    multiple of 8, and `transform` sends just these. 0: all."""
     codec_ends: str = ""
     """The sender and the receiver of a custom codec, which are layers of the model, as JSON."""
 
@@ -316,9 +313,9 @@ class CodecConfig:
 
     name: str = "dense"
     """`dense`: all values, exactly. `quantized`: as integers of 8 or 4 bits, the default with mesh.profile=wan.
-    `transform`: far fewer bytes; above 6x, the boundaries become a part of a new model without model.subspace. Other
-    names are custom codecs. Without a name, `ratio`, `bits`, `forward`, `backward`, `block_size` or `dtype` selects
-    the codec that uses it."""
+    `transform`: far fewer bytes; above 6x, the boundaries become a part of a new model. Other names are custom codecs.
+    Without a name, `ratio`, `bits`, `forward`, `backward`, `block_size` or `dtype` selects the codec that uses
+    it."""
     forward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of activations. int4 needs about half the bytes, but the model learns less from each token."""
     backward: Literal["int8", "int4"] = "int8"
@@ -327,9 +324,8 @@ class CodecConfig:
     """`quantized`: the most neighbouring values that share a range and an offset, 3 bytes together. Smaller blocks are
     more accurate."""
     ratio: Annotated[float, Interval(ge=4, le=1000)] = 16.0
-    """`transform`: how many times fewer bytes than with bf16, in both directions together. A narrow model.subspace
-    saves more. With model.pretrained, the default is 4; more needs a calibration, which the run does by itself, and 8
-    is the most."""
+    """`transform`: how many times fewer bytes than with bf16, in both directions together. With model.pretrained, the
+    default is 4; more needs a calibration, which the run does by itself, and 8 is the most."""
     dtype: Literal["model", "fp32", "bf16"] = "model"
     """`dense`: type of the values sent. `model`: that of model.dtype."""
     overrides: list[CodecOverride] = field(default_factory=list, hash=False)
@@ -343,11 +339,11 @@ class CodecConfig:
     """`transform` with model.pretrained: bits of a value in each direction, from 3 to 8, in the place of `ratio` and
     without a calibration. It is meant for two stages, and the planner chooses no more. 0: `ratio` decides."""
     rotate: bool = False
-    """`transform` for a new model, up to 6x and without model.subspace: activations are rotated before they are
-    rounded, and gradients get half of the bits. The model learns more from the same bytes."""
+    """`transform` for a new model, up to 6x: activations are rotated before they are rounded, and gradients get
+    half of the bits. The model learns more from the same bytes."""
     predicted_ids: Annotated[int, Interval(ge=0, le=65_536)] | None = None
-    """`transform` for a new model, up to 6x or with model.subspace: token ids below this have a prediction of their
-    own, which makes their rounding more accurate. Empty: 1,024."""
+    """`transform` for a new model, up to 6x: token ids below this have a prediction of their own, which makes
+    their rounding more accurate. Empty: 1,024."""
     options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of a custom codec."""
     source_hash: str = ""

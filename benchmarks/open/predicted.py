@@ -74,7 +74,7 @@ def _gain(plan: RunPlan) -> Gain:
 def _with_projections() -> RunPlan:
     """Return the plan for learned projections to a third of the channels, at the better of the study's two costs."""
     settings = ["codec.ratio=18"]
-    prices = replace(MEASURED, thinning=Thinning(0.0, PROJECTION_COST / math.log2(3), 0.0))
+    prices = replace(MEASURED, thinning=Thinning(0.0, PROJECTION_COST / math.log2(3)))
     config = replace(priced(load(SHIPPED, settings)), prices=prices)
     return make_plan(config, str(MIXED_CROWD), 0, settings, given_keys(SHIPPED, settings))
 

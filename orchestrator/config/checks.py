@@ -93,7 +93,6 @@ def check(config: RunConfig) -> None:
     check_optimizers(config)
     _check_pairs(config)
     _check_recipe(config)
-    _check_subspace(config)
     _check_steering(config)
     _check_open(config)
     _check_serving(config)
@@ -133,14 +132,6 @@ def _check_recipe(config: RunConfig) -> None:
     for key, is_set in (("model.mask_documents", model.mask_documents), ("train.attention_logit_every", measures)):
         if is_set and (model.block or model.generic):
             raise ConfigError(f"{key} needs the built-in decoder, and this model has {other}. Leave it out.")
-
-
-def _check_subspace(config: RunConfig) -> None:
-    model = config.model
-    if model.subspace and (model.is_pretrained or model.lora_rank or model.block):
-        raise ConfigError("model.subspace is for a new model with the built-in decoder. Set model.subspace=0.")
-    if model.subspace and config.optimizer.decay_embeddings and config.optimizer.weight_decay:
-        raise ConfigError("model.subspace keeps a part of each embedding fixed. Set optimizer.decay_embeddings=false.")
 
 
 def _check_steering(config: RunConfig) -> None:

@@ -89,8 +89,8 @@ def check_codec(config: RunConfig) -> None:
 def _check_ends(config: RunConfig, has_ends: str) -> None:
     model = config.model
     codec = config.codec
-    if model.is_pretrained or model.lora_rank or model.generic or model.subspace:
-        raise ConfigError(f"{has_ends}, which need a new model without model.subspace. Use another codec.")
+    if model.is_pretrained or model.lora_rank or model.generic:
+        raise ConfigError(f"{has_ends}, which need a new model. Use another codec.")
     if codec.custom_name not in ("", codec.name):
         raise ConfigError(f"{has_ends}, which all boundaries get: name it in codec.name, not in codec.overrides.")
     if config.serve.answers:

@@ -28,8 +28,6 @@ def check_optimizers(config: RunConfig) -> None:
         )
     _check_options("optimizer.options", optimizer.options, lr="optimizer.lr", weight_decay="optimizer.weight_decay")
     _check_options("averaging.outer_options", averaging.outer_options, lr="averaging.outer_lr")
-    if config.model.subspace and (has_custom_inner or has_custom_outer):
-        raise ConfigError("model.subspace keeps a part of each matrix fixed, which a custom optimizer does not.")
     for key, local in variants(config.local).items():
         if has_custom_inner and local.offload == "disk":
             raise ConfigError(

@@ -30,7 +30,6 @@ CHOSEN = (
     "lora_targets",
     "mask_documents",
     "separator_id",
-    "subspace",
     *NO_OWN_BLOCK,
 )
 """Settings that do not follow from the model's files."""

@@ -1,4 +1,4 @@
-"""Reads the settings of the first release: their names, their values, and what its configs meant without saying it."""
+"""Reads the configs that users have written for earlier releases, and says what to write today."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
+from orchestrator.migrations.subspace import SUBSPACE, has_subspace, sending_all_channels
 
 _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\{oc\.select:))[\w.]+(?=[},])")
 
@@ -18,17 +19,21 @@ class OldSettings:
         self._changes: dict[str, str] = {}
         """What the user has written -> what to write instead."""
         self._implied: list[str] = []
-        self._retired: set[str] = set()
+        self._retired: dict[str, str] = {}
+        """A deleted setting that the user has written -> why it is ignored."""
+        self._has_subspace = False
 
     @property
     def is_old(self) -> bool:
-        """Whether a setting has an old name or value, so that the config was written for that release."""
+        """Whether a setting has an old name or value, so that the config was written for the first release."""
         return bool(self._changes)
 
     def renamed(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return the settings of one source with their new names."""
         found: dict[str, Any] = {}
-        self._retired |= given.keys() & RETIRED.keys()
+        self._retired |= {key: reason for key, reason in RETIRED.items() if key in given}
+        if SUBSPACE in given:
+            self._has_subspace = has_subspace(given)
         for key, value in given.items():
             if key in RETIRED:
                 continue
@@ -43,7 +48,9 @@ class OldSettings:
 
     def with_new_values(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """Return all settings of a config, where values that are out of range today say the same in today's way."""
-        found = dict(given)
+        found = sending_all_channels(given) if self._has_subspace else dict(given)
+        if found != given:
+            self._retired[SUBSPACE] = f"{RETIRED[SUBSPACE]}, so write codec.ratio=6, with which this run sends them all"
 
         def change(key: str, value: Any, instead: str = "") -> None:
             self._changes[f"{key}={found.pop(key)}"] = f"{instead or key}={'' if value is None else value}"
@@ -80,7 +87,7 @@ class OldSettings:
         parts = [f"These settings of Tessera 0.1 still work, but are now written otherwise: {changes}."] * self.is_old
         if self._implied:
             parts.append(f"To train as then, this run has {'; and '.join(self._implied)}. Add that to the config.")
-        parts += [f"Remove {key}, which is ignored: {RETIRED[key]}." for key in sorted(self._retired)]
+        parts += [f"Remove {key}, which is ignored: {reason}." for key, reason in sorted(self._retired.items())]
         return f"tessera: warning: {' '.join(parts)}\n" if parts else ""
 
 

@@ -35,6 +35,7 @@ NEW_NAMES = {
 """Old key -> the key that has its meaning."""
 RETIRED = {
     "checkpoint.keep_model": "every training keeps its model",
+    "model.subspace": "every model learns in all channels",
 }
 """Key of a setting that is gone -> why nobody needs it. Stored configs and remembered commands still have it."""
 

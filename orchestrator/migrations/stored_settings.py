@@ -15,6 +15,7 @@ from typing import Any
 import yaml
 
 from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
+from orchestrator.migrations.subspace import has_subspace, sending_all_channels
 
 _CODEC = "name forward backward block_size ratio dtype"
 _SHARED_AT_FIRST = {
@@ -51,6 +52,8 @@ def completed(stored: Mapping[str, Any], covers: Callable[[str], bool] = lambda 
     """
     meant = {key: copy.copy(value) for key, value in omitted().items() if "[]" not in key and covers(key)}
     found = meant | {NEW_NAMES.get(key, key): value for key, value in stored.items()}
+    if has_subspace(found):
+        found = sending_all_channels(found)
     return {key: value for key, value in found.items() if key not in RETIRED}
 
 

@@ -74,9 +74,7 @@ def best_alone(
     """
     closed = _among_friends(replace(plan.chosen, codec=plan.config.codec))
     has_boxes = any(machine.is_lab for machines in choices for machine in machines)
-    models = (
-        [replace(plan.costs.model, subspace=0)] if keeps_run else _models(plan, _SIZES_OF_BOXES if has_boxes else SIZES)
-    )
+    models = [plan.costs.model] if keeps_run else _models(plan, _SIZES_OF_BOXES if has_boxes else SIZES)
     estimates = []
     for machines in choices:
         trainings = [_best_training(plan, replace(closed, model=model), machines, keeps_run) for model in models]
@@ -152,7 +150,7 @@ def days_alone(plan: RunPlan, alone: LabAlone, loss: float) -> float:
 
 def _models(plan: RunPlan, shares: Sequence[float]) -> list[ModelConfig]:
     """Return the plain models that are worth planning."""
-    model = replace(plan.costs.model, subspace=0)
+    model = plan.costs.model
     if model.is_pretrained or model.generic or model.has_custom_layers:
         return [model]
     loss = plan.loss()

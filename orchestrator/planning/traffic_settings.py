@@ -166,11 +166,11 @@ def _is_flowing_pretraining(config: RunConfig) -> bool:
 
 def tried_ratios(config: RunConfig) -> tuple[float, ...]:
     """Return the ratios of `transform` that a plan compares for a new model."""
-    if config.codec.ratio <= FULL_WIDTH_RATIO and not config.model.subspace:
+    if config.codec.ratio <= FULL_WIDTH_RATIO:
         return PLAIN_RATIOS  # a plan does not take the plain export away from a config that has one
     if not _is_flowing_pretraining(config):
         return RATIOS
-    return FLOWING_RATIOS if config.model.subspace else PLAIN_RATIOS + FLOWING_RATIOS
+    return PLAIN_RATIOS + FLOWING_RATIOS
 
 
 def _codecs(config: RunConfig, kept: Collection[str]) -> Iterator[RunConfig]:

@@ -25,7 +25,6 @@ from sharding.codecs.formats import (
 from sharding.codecs.learning_steps import EXACT, predicts_gradients
 from sharding.codecs.preparation import codec_for, is_calibrated
 from sharding.codecs.quantized import QuantizedCodec
-from sharding.codecs.subspace import SubspaceCodec
 from sharding.codecs.transform import TransformCodec
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig
 from sharding.dtypes import DTYPES
@@ -128,8 +127,6 @@ def _codec(
             return DenseCodec(format_, dtype)
         case QuantizedFormat():
             return QuantizedCodec(format_, dtype, dither=direction is Direction.BACKWARD and format_.bits < 8)
-        case TransformFormat(has_signs=True):
-            return SubspaceCodec(format_, dtype, model.vocab_size)
         case TransformFormat():
             predicts = direction is Direction.FORWARD or predicts_gradients(averaging)
             return TransformCodec(format_, dtype, model.vocab_size, predicts)

@@ -28,8 +28,6 @@ BACKWARD_SHARE = 0.35
 """Part of the bits of `transform` that gradients have. Their errors cancel, and those of activations do not."""
 FULL_WIDTH_RATIO = 6
 """Up to this ratio, `transform` sends all channels. Above it, it sends fewer, with the same bits for each."""
-MOST_CHANNEL_BITS = 8
-"""The bits of a sent channel in both directions together, at the lowest ratio. A narrow subspace gets no more."""
 
 # With pretrained weights, `transform` needs a calibration above the first ratio, and cannot exceed the second.
 UNCALIBRATED_RATIO = 4
@@ -208,8 +206,6 @@ class TransformFormat(Format):
     """The bits of a message, for each value of the tensor."""
     by_channel: bool
     """Whether a row has one coefficient of all tokens, as for activations, or all coefficients of one token."""
-    has_signs: bool = False
-    """Whether the signs of the first token's other channels come before the scale, as with `model.subspace`."""
     has_gains: bool = False
     """Whether it has activations although a row is a token, as with `codec.rotate`. Their gains precede the weights."""
     listed: int | None = None
@@ -249,9 +245,8 @@ class TransformFormat(Format):
         sizes = ArraySpec("uint8", (rows,))
         scale = ArraySpec("uint16", (1,))
         plane = -(-columns // 8)
-        signs = [ArraySpec("uint8", (-(-(self.width - self.kept) // 8),))] if self.has_signs else []
         gains = [ArraySpec("uint8", (tokens,))] if self.has_gains else []
-        others = *gains, ArraySpec("uint8", (columns,)), *signs, scale
+        others = *gains, ArraySpec("uint8", (columns,)), scale
         left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
         planes = ArraySpec("uint8", (max(rows, int(left / max(1, plane))), plane))
         return tuple(ArraySpec(array.dtype, (*batch, *array.shape)) for array in (sizes, planes, *others))
@@ -441,17 +436,15 @@ def _transform_format(codec: CodecConfig, model: ModelConfig, direction: Directi
         calibrated = codec.ratio > UNCALIBRATED_RATIO
         share = CALIBRATED_BACKWARD_SHARE if calibrated else UNCALIBRATED_BACKWARD_SHARE
         return AllChannelsFormat(width, bits * (1 - share if forward else share), forward, calibrated)
-    kept = model.subspace or sent_channels(width, codec.ratio)
-    bits = min(bits, MOST_CHANNEL_BITS * kept / width)
-    if codec.rotate and kept == width and not model.subspace:
+    kept = sent_channels(width, codec.ratio)
+    if codec.rotate and kept == width:
         # With half of the bits, gradients do without a table.
         listed = codec.predicted_ids if forward else 0
         return TransformFormat(width, kept, bits / 2, by_channel=False, has_gains=forward, listed=listed)
     least = (kept + 8) * 9 / 8 / width  # a plane and a size for each token, and weights for each sequence
     backward = max(BACKWARD_SHARE * bits, min(least, bits / 2))
-    has_signs = forward and model.subspace > 0
-    listed = codec.predicted_ids if model.subspace or kept == width else None  # an export has the usual table
-    return TransformFormat(width, kept, bits - backward if forward else backward, forward, has_signs, listed=listed)
+    listed = codec.predicted_ids if kept == width else None  # an export has the usual table
+    return TransformFormat(width, kept, bits - backward if forward else backward, forward, listed=listed)
 
 
 @dataclass(frozen=True)
@@ -498,7 +491,7 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
 
 
 def sent_channels(width: int, ratio: float) -> int:
-    """Return how many channels `transform` sends of a new model. They are also the `model.subspace` that fits."""
+    """Return how many channels `transform` sends of a new model."""
     return min(width, 8 * math.ceil(width * FULL_WIDTH_RATIO / ratio / 8))
 
 

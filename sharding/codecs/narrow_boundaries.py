@@ -11,7 +11,7 @@ def model_boundaries(model: ModelConfig, codec: CodecConfig, layout: LayoutConfi
     """Return the format of each boundary with `transform`, by the layer before it; none if no channel is replaced."""
     formats = [message_format(codec.at(number), model, Direction.FORWARD) for number in range(layout.stages - 1)]
     transforms = {number: one for number, one in enumerate(formats) if isinstance(one, TransformFormat)}
-    if model.subspace or all(one.kept == one.width for one in transforms.values()):
+    if all(one.kept == one.width for one in transforms.values()):
         return {}
     stages = partition(model, layout.stages, layout.layers_per_stage)
     return {stages[number].last_layer - 1: one for number, one in transforms.items()}

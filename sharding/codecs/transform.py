@@ -89,7 +89,11 @@ class TransformCodec(Codec):
 
     def decode(self, arrays: Arrays, device: str = "cpu", known: Known = NOTHING) -> Tensor:
         """Return the tensor, computed on `device`. Raises ValueError when this codec cannot have made the arrays."""
-        x_BTK = self._sent_channels(arrays, device, known.ids)
+        z_BTK = self._coefficients(arrays, device, known.ids)
+        x_BTK = z_BTK @ self.prediction.basis(z_BTK.device).T
+        if known.ids is not None:
+            x_BTK = x_BTK + self.prediction.of(self._predictors(known.ids))
+        x_BTK = x_BTK * self._sizes(arrays, device)
         if known.ids is None or not self.format.forward:
             return pad(x_BTK, (0, self.format.width - self.format.kept)).to(self._dtype)
         return torch.cat((x_BTK, filling(known.ids, self.format.width - self.format.kept)), -1).to(self._dtype)
@@ -177,13 +181,6 @@ class TransformCodec(Codec):
         if not self.format.by_channel:
             return decode_rotated(parts[0], parts[1], parts[-1])
         return decode_matrix(parts[0], parts[1], parts[2].shape[1]).mT
-
-    def _sent_channels(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
-        z_BTK = self._coefficients(arrays, device, ids)
-        x_BTK = z_BTK @ self.prediction.basis(z_BTK.device).T
-        if ids is not None:
-            x_BTK = x_BTK + self.prediction.of(self._predictors(ids))
-        return x_BTK * self._sizes(arrays, device)
 
     def _predictors(self, ids: Tensor) -> Tensor:
         """Return [B, T + 1] ids, with an unlisted one where `ids` has none.

@@ -37,7 +37,6 @@ from sharding.engine.named_state import (
 from sharding.engine.rank_parts import RankParts
 from sharding.engine.redistribution import Redistribution
 from sharding.engine.shared_values import SharedValues, can_share
-from sharding.model.subspace import LearnedBox
 from sharding.optimizers.outer import custom_outer_step, outer_step
 from sharding.optimizers.reproducible import CHUNK
 from sharding.optimizers.whole_updates import WholeUpdates
@@ -45,9 +44,6 @@ from sharding.parallel.pieces import Layout
 from sharding.plan.rounds import outer_rule
 
 OUTER_MOMENTUM = "outer_momentum"
-
-PIECE = 1 << 22
-"""The elements of an average that are copied at once."""
 
 
 def _zeros_in_own_pages(length: int) -> Tensor:
@@ -70,7 +66,6 @@ class CommonState:
         shapes: of the trained parameters, with which the flat gradient begins.
         parts: of the flat gradient.
         device: that the ranks send from.
-        boxes: of the parameters that learn only in part.
         shares: whether other processes should be able to read the state.
         custom: a custom outer optimizer, which steps on the CPU.
         on_card: whether `device` has the master weights, and computes with the bits of a CPU.
@@ -82,7 +77,6 @@ class CommonState:
         shapes: Mapping[str, tuple[int, ...]],
         parts: RankParts,
         device: str,
-        boxes: Mapping[str, LearnedBox] | None = None,
         *,
         shares: bool = False,
         custom: WholeUpdates | None = None,
@@ -90,7 +84,6 @@ class CommonState:
     ) -> None:
         self._custom = custom
         self._outer_kind = OUTER_MOMENTUM if custom is None else custom.kind
-        self._boxes = boxes or {}
         self._own = own
         self._shapes = dict(shapes)
         self._parts = parts
@@ -152,8 +145,7 @@ class CommonState:
         if self._is_pinned:
             self._step_on_card(average, lr, momentum)
             return
-        for here, moved_by in self._pieces(average):
-            outer_step(self._start[here], self._velocity[here], moved_by, lr, momentum)
+        outer_step(self._start, self._velocity, average[: len(self._start)], lr, momentum)
         self.restore()
 
     def _step_on_card(self, average: Tensor, lr: float, momentum: float) -> None:
@@ -162,7 +154,7 @@ class CommonState:
         for name in self._shapes:
             here, there = self._parts.common(name)
             for piece, of_parameter in _cut(here, there, CHUNK["cuda"]):
-                moved_by = moved(self._learned_of(average, name, piece, of_parameter), self._device)
+                moved_by = moved(average[piece], self._device)
                 weights = self._own.gathered(name).view(-1)[of_parameter] if in_place else torch.empty_like(moved_by)
                 weights.copy_(self._start[piece], non_blocking=True)
                 velocity = self._velocity[piece].to(self._device, non_blocking=True)
@@ -174,24 +166,6 @@ class CommonState:
             self._own.load_parameters(lambda name, _: self._own.gathered(name))
         else:
             self.restore()
-
-    def _pieces(self, average: Tensor) -> Iterator[tuple[slice, Tensor]]:
-        """Yield the places of the parameters with their average, which is zero for elements that do not learn."""
-        if not self._boxes:
-            yield slice(len(self._start)), average[: len(self._start)]
-            return
-        for name in self._shapes:
-            here, there = self._parts.common(name)
-            if name not in self._boxes:
-                yield here, average[here]
-                continue
-            for piece, of_parameter in _cut(here, there, PIECE):
-                yield piece, self._learned_of(average, name, piece, of_parameter)
-
-    def _learned_of(self, average: Tensor, name: str, piece: slice, of_parameter: slice) -> Tensor:
-        if name not in self._boxes:
-            return average[piece]
-        return average[piece].masked_fill(self._boxes[name].is_outside(of_parameter.start, of_parameter.stop), 0.0)
 
     def restore(self) -> None:
         """Give the replica the start weights."""

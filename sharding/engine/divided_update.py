@@ -17,7 +17,6 @@ from sharding.engine.named_state import NamedState
 from sharding.engine.rank_parts import RankParts
 from sharding.engine.redistribution import Read, Redistribution, gather_whole
 from sharding.engine.weight_update import WeightUpdate
-from sharding.model.subspace import LearnedBox
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.whole_updates import WholeUpdates
 from sharding.parallel.local_ranks import LocalRanks
@@ -75,17 +74,12 @@ class DividedUpdate:
             self._owned, {name: masters[name] for name in self._owned}, ranks.rank, device
         )
 
-    def step(self, flat: Tensor, factor: float, lr: float, boxes: Mapping[str, LearnedBox]) -> None:
-        """Update with `factor` times a flat gradient, of which `flat` is this rank's part.
-
-        boxes: the gradient of these parameters counts as zero outside their box.
-        """
+    def step(self, flat: Tensor, factor: float, lr: float) -> None:
+        """Update with `factor` times a flat gradient, of which `flat` is this rank's part."""
 
         def gradient(name: str) -> Tensor:
-            here, there = self._parts.common(name)
-            if name not in boxes:
-                return flat[here]
-            return flat[here].masked_fill(moved(boxes[name].is_outside(there.start, there.stop), flat.device), 0.0)
+            here, _ = self._parts.common(name)
+            return flat[here]
 
         if self._custom is not None:
             self._step_custom(self._custom, gradient, factor, lr)

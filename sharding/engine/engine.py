@@ -68,7 +68,6 @@ from sharding.model.kernel_trials import KernelShapes
 from sharding.model.loading import frozen_layers
 from sharding.model.preference import PreferenceLoss
 from sharding.model.stage import Stage, build_stage
-from sharding.model.subspace import learned_box
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.stacked_muon import orthogonalized_in_bf16
@@ -304,8 +303,6 @@ class StageEngine:
         self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=compiles_blocks)
         """Has the largest attention logit of this rank's heads and rows, after a pass that was measured."""
         local_steps = spec.averaging.has_local_steps
-        self._boxes = {name: box for name, shape in shapes.items() if (box := learned_box(spec.model, name, shape))}
-        """The parameters of which only a part learns. Rounding or a cheat can put values elsewhere in an average."""
         averages = local_steps or spec.averaging.bits < 16 or self._codecs.slices
         self._averages_on = averaging_device(self.device) if averages else "cpu"
         """The device that rounds, and on which the codecs learn."""
@@ -318,7 +315,6 @@ class StageEngine:
                 shapes,
                 self._accumulator.parts,
                 self.device,
-                self._boxes,
                 shares=spec.layout.has_holders,
                 custom=outer_updates(spec, shapes, ranks, self.device),
                 on_card=self._has_weights_on_card,
@@ -546,31 +542,29 @@ class StageEngine:
             self.discard()
             return
         with self.stopwatch.during(Activity.OPTIMIZER):
-            self._update(flat, clip_factor, step, is_own=average is None)
+            self._update(flat, clip_factor, step)
             self._learn(flat)
         self._clear()
 
-    def _update(self, flat: Tensor, factor: float, step: int, *, is_own: bool = True) -> None:
+    def _update(self, flat: Tensor, factor: float, step: int) -> None:
         """Let the optimizer take a step with `factor` times a flat gradient, of which `flat` is this rank's part."""
         lr = self.steering.learning_rate(step)
         set_learning_rate(self._optimizer, lr)
         self._updater.begin()
         if self._divided is not None:
-            self._divided.step(flat, factor, lr, {} if is_own else self._boxes)
+            self._divided.step(flat, factor, lr)
         elif (custom := self._custom) is None:
-            self._update_partitioned(flat, factor, is_own=is_own)
+            self._update_partitioned(flat, factor)
         else:
             parts = self._accumulator.parts
             custom.step(self._named.gathered, lambda name: parts.whole(flat, name, self.device) * factor, lr)
             self._named.load_parameters(lambda name, _: custom.updated(name))
         self._updater.end()
 
-    def _update_partitioned(self, flat: Tensor, factor: float, *, is_own: bool) -> None:
+    def _update_partitioned(self, flat: Tensor, factor: float) -> None:
         """Update a single rank's master weights in place, one parameter after the other."""
         for name in self._parameters:
             whole = self._accumulator.parts.whole(flat, name, self.device)
-            if name in self._boxes and not is_own:  # on the CPU, others may still fetch these very bytes
-                whole = self._boxes[name].clear_outside(whole.clone() if whole.is_cpu else whole)
             if self._exact_device != self.device:
                 whole = moved(whole, self._exact_device)
             if name in self._matrices:

@@ -185,11 +185,10 @@ class FeedForward(nn.Module):
 
 
 class Block(nn.Module):
-    """One pre-norm decoder block; x_BTD -> x_BTD. With `channels`, it writes only into that many of the first ones."""
+    """One pre-norm decoder block; x_BTD -> x_BTD."""
 
-    def __init__(self, model: ModelConfig, group: TensorParallelGroup = ALONE, channels: int = 0) -> None:
+    def __init__(self, model: ModelConfig, group: TensorParallelGroup = ALONE) -> None:
         super().__init__()
-        self._unwritten = model.hidden_size - (channels or model.hidden_size)
         self.attention_norm = RMSNorm(model.hidden_size, model.norm_eps)
         self.attention = Attention(model, group)
         self.ffn_norm = RMSNorm(model.hidden_size, model.norm_eps)
@@ -205,12 +204,6 @@ class Block(nn.Module):
         """Return the residual stream after attention and feed-forward."""
         kernels = context.kernels
         attended: Tensor = self.attention(self.attention_norm(x_BTD, kernels.norm), cache, context)
-        x_BTD = x_BTD + self._confined(attended)
+        x_BTD = x_BTD + attended
         added: Tensor = self.ffn(self.ffn_norm(x_BTD, kernels.norm), kernels)
-        return x_BTD + self._confined(added)
-
-    def _confined(self, y_BTD: Tensor) -> Tensor:
-        """The other rows of the matrices are zero already. This keeps them from getting a gradient."""
-        if not self._unwritten:
-            return y_BTD
-        return functional.pad(y_BTD[..., : -self._unwritten], (0, self._unwritten))
+        return x_BTD + added

@@ -15,7 +15,6 @@ from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.model.learned_ends import both_ends
 from sharding.model.own_block import seeded_block
-from sharding.model.subspace import confined_start
 from sharding.pretrained.adapters import Adapter
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import is_adapter
@@ -124,7 +123,7 @@ def initial_value(model: ModelConfig, seed: int, name: str, shape: Sequence[int]
     generator = torch.Generator().manual_seed(_named_seed(seed, name))
     value = torch.empty(tuple(shape))
     value = value.uniform_(-1, 1, generator=generator) if is_adapter(name) else value.normal_(generator=generator)
-    return _rounded(confined_start(model, name, value.mul_(_scale(model, name, shape))), model)
+    return _rounded(value.mul_(_scale(model, name, shape)), model)
 
 
 def _named_seed(seed: int, name: str) -> int:

@@ -28,7 +28,6 @@ from sharding.model.learned_ends import known_ids, stage_ends
 from sharding.model.loading import fill_stage
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.own_block import new_block, own_forward, seeded_block
-from sharding.model.subspace import written_channels
 from sharding.packed_rows import ID_BITS
 from sharding.parallel.cross_entropy import parallel_cross_entropy
 from sharding.parallel.group import ALONE, TensorParallelGroup
@@ -57,11 +56,7 @@ class Stage(StageModule):
             self.embedding.train_rows(model.trained_tokens)
         self.separator = model.separator_id if model.mask_documents else None
         self._has_own_blocks = bool(model.block)
-        self._subspace = model.subspace
-        blocks = {
-            str(layer): new_block(model) if model.block else Block(model, group, written_channels(model, layer))
-            for layer in spec.layers
-        }
+        blocks = {str(layer): new_block(model) if model.block else Block(model, group) for layer in spec.layers}
         self.layers = nn.ModuleDict(blocks)
         self.norm = RMSNorm(model.hidden_size, model.norm_eps) if spec.head else None
         self.head = Head(model, group) if spec.head else None
@@ -102,8 +97,6 @@ class Stage(StageModule):
         """Compute all but the head: return x_BTD for the next stage, or the head's input on the last stage."""
         tokens = x.shape[1]
         x_BTD = x if self.embedding is None else self.embedding(x)
-        if self.embedding is not None and self._subspace:
-            x_BTD = torch.cat((x_BTD[..., : self._subspace], x_BTD[..., self._subspace :].detach()), -1)
         ids_BT = context.ids
         if self.boundaries and self.embedding is not None and ids_BT is None:
             is_continued = cache is not None and cache.layers[str(self._first_layer)].tokens

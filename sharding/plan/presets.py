@@ -94,11 +94,6 @@ def check_model(model: ModelConfig) -> None:
         raise ValueError(f"model.block = {model.block} starts from random values, without model.pretrained and LoRA.")
     if not model.block and (model.block_options or model.block_hash or model.block_sizes):
         raise ValueError("model.block_options, and what was measured of a block, need model.block.")
-    if model.subspace % 8 or model.subspace >= model.hidden_size:
-        raise ValueError(
-            f"model.subspace = {model.subspace} must be a multiple of 8 below model.hidden_size = {model.hidden_size}, "
-            "or 0 for all channels."
-        )
     known = [*block_matrices(model), ALL_LINEAR]
     if model.lora_rank and (not model.lora_targets or not set(model.lora_targets) <= set(known)):
         raise _wrong_targets(model, known)

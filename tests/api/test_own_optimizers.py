@@ -86,7 +86,6 @@ def described(*settings):
         ([*ROUNDS, "optimizer.name=soap", "optimizer.options={lr: 0.1}"], "Set optimizer.lr instead"),
         ([*ROUNDS, "optimizer.name=soap", "optimizer.options={side: 1}"], "unexpected keyword argument 'side'"),
         ([*SOAP, "local.offload=disk"], "needs whole matrices"),
-        ([*SOAP, "model.subspace=8"], "model.subspace keeps a part"),
         (["optimizer.name=soap"], "`linalg_eigh`.* set averaging.interval to 2 or more"),
     ],
 )

@@ -38,7 +38,7 @@ def test_the_prices_follow_from_the_stored_trainings():
     others = finished(cache, arms)
     assert others.keys() == arms.keys()
     for name, arm in arms.items():
-        if name.startswith(("ratio", "subspace", "narrow", "unrotated", "dense")):
+        if name.startswith(("ratio", "narrow", "unrotated", "dense")):
             priced = MEASURED.worth(arm.config, arm.config.layout.stages)
             assert priced == pytest.approx(trial.worth(others[name]).share, abs=0.1), name
     figures = figures_of(trial, others)

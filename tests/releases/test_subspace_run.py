@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import tessera
 from actors.participant.decision_history import DecisionHistory
 from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.driver import SettingChanged
@@ -19,6 +20,8 @@ from orchestrator.open_run.contributor.display import Standing
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.joining.last_join import last_join
 from orchestrator.telemetry.ledger.ledger_file import read_ledger
+from sharding.codecs.narrow_boundaries import model_boundaries
+from sharding.model.sampling import GREEDY
 from tests.releases.clubs import state_home
 from tests.releases.conftest import FOLDER
 from tests.releases.test_open_run import configured, verified_tokens
@@ -67,8 +70,42 @@ def test_it_resumes_without_a_changed_setting():
     assert main(["checkpoints", "store", "--verify"]) == 0
     events = []
     config = resolve_checkpoint(configured(), events.append)
-    assert (config.checkpoint.resume_commit, config.checkpoint.first_sample, config.model.subspace) == (60, 360, 16)
+    assert (config.checkpoint.resume_commit, config.checkpoint.first_sample) == (60, 360)
     assert not [event for event in events if isinstance(event, SettingChanged)]
+
+
+def test_its_config_gets_one_sentence_and_boundaries_that_keep_the_model(capsys):
+    config = configured()
+    assert capsys.readouterr().err == (
+        "tessera: warning: Remove model.subspace, which is ignored: every model learns in all channels, so write "
+        "codec.ratio=6, with which this run sends them all.\n"
+    )
+    assert config.codec.ratio == 6 and not model_boundaries(config.model, config.codec, config.layout)
+
+
+def test_a_report_that_hides_the_subspace_is_refused(capsys):
+    file = Path("outputs/open/report.json")
+    report = json.loads(file.read_text())
+    report["config"]["model"]["subspace"] = 0
+    file.write_text(json.dumps(report))
+    assert main(["verify", "outputs/open"]) == 1
+    assert "model.subspace is 0 in the report" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_the_checkpoint_is_a_plain_model_that_writes():
+    model = tessera.load_model("store")
+    assert not model.kept
+    assert "".join(model.stream("The", max_tokens=8, sampling=GREEDY))
+
+
+@pytest.mark.slow
+def test_it_goes_on_learning_from_its_last_loss():
+    stored = [step["loss"] for step in json.loads(Path("outputs/open/report.json").read_text())["steps"]]
+    with pytest.warns(UserWarning, match="Remove model.subspace"):
+        result = tessera.testing.simulate("open.yaml", {"train.steps": 64, "optimizer.schedule": "constant"})
+    assert [step.number for step in result.steps] == [61, 62, 63, 64]
+    assert max(result.losses) < max(stored[-8:]) + 0.1 < stored[0]
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ OWN_FILES = {
     "sharding.codecs.boundary",  # it builds them
     "sharding.codecs.narrow_boundaries",  # a part of `transform`
 }
-CLASS = re.compile(r"\b(Dense|Quantized|Transform|AllChannels|Subspace|Custom)(Format|Codec)\b")
+CLASS = re.compile(r"\b(Dense|Quantized|Transform|AllChannels|Custom)(Format|Codec)\b")
 
 
 def questions(tree):

@@ -26,8 +26,6 @@ pytestmark = pytest.mark.system
 TWIN = str(RUN_CONFIGS / "open_small.yaml")
 EXACT = ["layout.stages=2", "layout.replicas=2", "codec.name=dense", "averaging.bits=32", "train.steps=24"]
 """Rounding would turn the last bits, in which a mesh and the reference differ, into whole levels."""
-NARROW = "model.subspace=16"
-"""No shipped config has a subspace, so this is its run with processes."""
 
 
 def test_a_stranger_types_one_line_and_stays_through_faults_changes_and_a_resume(tmp_path, forking):
@@ -106,11 +104,11 @@ def test_a_stranger_agrees_to_an_installed_codec_and_trains_with_it(tmp_path, fo
 
 def test_the_twin_loses_a_home_between_two_rounds_equals_the_reference_and_is_verified(cluster):
     kill = "faults=[kill stage-1/1 600s at step 16]"  # with its snapshot, it could be back within the round
-    code, output = cluster.run("simulate", *EXACT, NARROW, kill, "--config", TWIN, run_id="twin")
+    code, output = cluster.run("simulate", *EXACT, kill, "--config", TWIN, run_id="twin")
     assert code == 0, output
 
     folder = str(cluster.output / "twin")
-    config = resolve_config(load(TWIN, [*SMALL, *EXACT, NARROW]))
+    config = resolve_config(load(TWIN, [*SMALL, *EXACT]))
     rounds = recorded_routes(folder, config)
     assert [len({route[1] for step in one.routes for route in step if route[1]}) for one in rounds] == [2, 2, 1]
     steps = []

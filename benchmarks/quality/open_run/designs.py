@@ -27,9 +27,8 @@ DESIGNS = {
     "ratio-4": ("codec.ratio=4",),
     "ratio-6": ("codec.ratio=6",),
     PROJECTED: ("codec.ratio=6",),
-    "subspace": ("codec.ratio=128", "model.subspace=72"),
 }
-"""Name -> the settings that differ from the shipped ones. The subspace has the share of 192 in 4,096 channels."""
+"""Name -> the settings that differ from the shipped ones."""
 
 
 @cache

@@ -85,7 +85,6 @@ MEANINGS = {
     ("model", "frozen"): "the adapters go on with frozen weights that are rounded otherwise, so the loss may change",
     ("model", "dtype"): "the parameters are converted",
     ("model", "mask_documents"): "tokens see other contexts than before, so losses are not comparable",
-    ("model", "subspace"): "further channels learn from now on",
     ("train", "z_loss"): "the gradient has this weight of the z-loss from now on",
     ("optimizer", "name"): NEW_STATE,
     ("optimizer", "description"): "",
@@ -243,7 +242,6 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     now = shareable(as_dict(config))
     _check_frozen_weights(manifest, before.get("model", {}), config.model)
     _check_architecture(manifest, before.get("model", {}), config.model)
-    _check_subspace(manifest, before.get("model", {}).get("subspace", 0), config.model)
     _check_tokenizer(manifest, before, config)
     _check_codec_ends(manifest, before, config.model)
     for section, key in EQUAL:
@@ -377,15 +375,6 @@ def _check_codec_ends(manifest: Manifest, before: Settings, model: ModelConfig) 
         )
 
 
-def _check_subspace(manifest: Manifest, old: int, model: ModelConfig) -> None:
-    """A subspace can be widened or given up. A narrower one would lose what the other channels have learned."""
-    if model.subspace and model.subspace < (old or model.hidden_size):
-        raise ConfigError(
-            f"checkpoint.resume: model.subspace={model.subspace}, but checkpoint {manifest.id.folder} has learned in "
-            f"{old or 'all'} channels. Set model.subspace={old}, or start a new run without checkpoint.resume."
-        )
-
-
 def _check_frozen_weights(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:
     """Raise ConfigError if adapters would get other frozen weights than they were trained with."""
     old, source, revision = (before.get(key) for key in ("pretrained_hash", "pretrained", "revision"))
@@ -414,7 +403,7 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
         return SCHEDULE if now["optimizer"]["schedule"] != "constant" else ""
     if (section, key) in BOUNDARIES and (now["model"].get("pretrained") or now["model"].get("pretrained_hash")):
         return "with `transform` above 4x, new boundaries are calibrated first" if _transforms(now) else ""
-    if (section, key) in BOUNDARIES and not now["model"].get("subspace") and (_transforms(before) or _transforms(now)):
+    if (section, key) in BOUNDARIES and (_transforms(before) or _transforms(now)):
         return "with `transform` above 6x, a model depends on its boundaries, so the loss may rise until it has adapted"
     if section == "codec" and key in _WIRE and (key == "name" or before["codec"].get("name") == now["codec"]["name"]):
         return "what passes between the stages is compressed otherwise from now on, so the loss may change"

@@ -60,7 +60,8 @@ def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
     implied = plain(with_old_names(completed_sections(signed)))  # a report may lack these, but has no other values
     for section, agreed in signed.items():
         shown = report["config"].get(section, {})
-        for key, value in implied[section].items() if section not in LOCAL else ():
+        meant = implied[section] | agreed  # a migration changes or drops what the report has as it was signed
+        for key, value in meant.items() if section not in LOCAL else ():
             is_signed = key in agreed or (key in shown and f"{section}.{key}" not in UNSIGNED_SETTINGS)
             is_signed &= section != "serve" or key in SHARED_SERVE_SETTINGS  # each site has its own gateway
             if is_signed and shown.get(key) != value:

@@ -61,10 +61,9 @@ def load_open_demo(settings: Sequence[str]) -> RunConfig:
 
 
 def exact_control(config: RunConfig) -> RunConfig:
-    """Return the same training without anything that saves bytes: no subspace, codec, local steps or rounding."""
+    """Return the same training without anything that saves bytes: no codec, local steps or rounding."""
     return dataclasses.replace(
         config,
-        model=dataclasses.replace(config.model, subspace=0),
         codec=DENSE,
         averaging=AveragingConfig(),
         public=PublicConfig(),

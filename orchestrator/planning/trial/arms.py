@@ -31,7 +31,7 @@ MOST_MICROBATCH_TOKENS = 8192
 CODEC_SCHEDULE = ("interval", "bits", "growth")
 """The settings of the averaging that decide how often a codec learns."""
 PRICED = (
-    *("model.hidden_size", "model.subspace", "train.seq_len", "averaging.interval", "averaging.flowing"),
+    *("model.hidden_size", "train.seq_len", "averaging.interval", "averaging.flowing"),
     *("codec.name", "codec.ratio", "codec.rotate", "codec.forward", "codec.backward", "averaging.bits"),
     *("optimizer.name", "optimizer.decay_embeddings", "optimizer.weight_decay"),
     *("averaging.growth", "averaging.outer_lr", "averaging.outer_momentum", "optimizer.muon_momentum"),
@@ -53,7 +53,7 @@ class Role(StrEnum):
     HALF_TOKENS = "half_tokens"
     """The plain model with half the steps, by which a gap in the loss is turned into tokens."""
     BOUNDARIES = "boundaries"
-    """The run's codec and subspace, with exact averages."""
+    """The run's codec, with exact averages."""
     ROUNDS = "rounds"
     """The same with its replicas and local steps."""
     FROZEN = "frozen"
@@ -151,7 +151,7 @@ def tried_config(settings: Mapping[str, str]) -> RunConfig:
 
 
 def boundaries_arm(config: RunConfig, scale: Scale) -> Arm:
-    """Return the training with the run's codec and subspace, and with exact averages."""
+    """Return the training with the run's codec, and with exact averages."""
     plain = _plain(config, scale, scale.width, scale.layers)
     small = with_custom_codec(load(layers=[plain, _boundaries(config, scale)]))
     return Arm(Role.BOUNDARIES, "the boundaries", small)
@@ -194,24 +194,23 @@ def _boundaries(config: RunConfig, scale: Scale) -> dict[str, Any]:
     """The same share of the channels travels, up to a multiple of 8, and each of them has the same bits."""
     model = config.model
     codec = asdict(config.codec)
-    share = (model.subspace or sent_channels(model.hidden_size, config.codec.ratio)) / model.hidden_size
+    share = sent_channels(model.hidden_size, config.codec.ratio) / model.hidden_size
     channels = scale.width if share == 1 else min(scale.width - 8, multiple_of_8(share * scale.width))
     codec["ratio"] = max(4.0, round(config.codec.ratio * share * scale.width / channels, 6))
-    if share == 1 or model.subspace:  # otherwise the ratio decides how many channels travel
-        codec["ratio"] = ratio_with_same_codes(config, scale.width, scale.seq_len, channels if model.subspace else 0)
+    if share == 1:  # otherwise the ratio decides how many channels travel
+        codec["ratio"] = ratio_with_same_codes(config, scale.width, scale.seq_len)
     if config.codec.custom_name:  # its options decide what it sends
         codec["ratio"] = config.codec.ratio
     codec["predicted_ids"] = _predicted_ids(config, scale)
     schedule = {name: getattr(config.averaging, name) for name in CODEC_SCHEDULE}
     return {
-        "model": {"subspace": channels if model.subspace else 0},
         "layout": {"stages": scale.stages, "layers_per_stage": [scale.layers // scale.stages] * scale.stages},
         "codec": codec,
         "averaging": schedule | {"outer_lr": AveragingConfig.outer_lr},  # the interval is only the codec's here
     }
 
 
-def ratio_with_same_codes(config: RunConfig, width: int, seq_len: int, subspace: int = 0) -> float:
+def ratio_with_same_codes(config: RunConfig, width: int, seq_len: int) -> float:
     """Return the ratio, 4 at least, at which a small model's values have the bits of the run's.
 
     The sizes and weights in a message take a seventh of a small model's bytes, and next to none of a large one's.
@@ -222,11 +221,10 @@ def ratio_with_same_codes(config: RunConfig, width: int, seq_len: int, subspace:
         return sum(format_.code_bits(tokens) for format_ in formats if format_.basis_channels)
 
     large = config.model
-    small = replace(large, hidden_size=width, subspace=subspace)
-    share = subspace / width or 1.0
-    ratio = config.codec.ratio * (large.subspace / large.hidden_size or 1.0) / share
-    lacking = code_bits(large, config.codec.ratio, config.train.seq_len) - code_bits(small, ratio, seq_len)
-    ratio = 2 * BF16_BITS / (2 * BF16_BITS / ratio + share * max(0.0, lacking))
+    small = replace(large, hidden_size=width)
+    ratio = config.codec.ratio
+    lacking = code_bits(large, ratio, config.train.seq_len) - code_bits(small, ratio, seq_len)
+    ratio = 2 * BF16_BITS / (2 * BF16_BITS / ratio + max(0.0, lacking))
     return max(4.0, round(ratio, 2))
 
 

@@ -15,7 +15,7 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.plan.partition import partition
 
 OWN_LABEL = "these settings"
-COMPARABLE = ("codec.", "optimizer.", "averaging.", "model.subspace")
+COMPARABLE = ("codec.", "optimizer.", "averaging.")
 SCHEDULE = ("lr", "schedule", "schedule_start", "warmup_steps", "decay_start", "min_lr_ratio")
 """The settings of the optimizer that a trial chooses by itself."""
 _BEFORE_SETTING = re.compile(r"\s+(?=\w+\.[\w.]+=)")
@@ -48,7 +48,7 @@ def candidate_settings(words: Sequence[str]) -> list[str]:
             raise ConfigError(f"--candidate cannot set {key}: a trial has its own schedule, and searches for the rate.")
         if not key.startswith(COMPARABLE):
             raise ConfigError(
-                f"--candidate takes settings of codec, optimizer and averaging, and model.subspace, but got {key!r}. "
+                f"--candidate takes settings of codec, optimizer and averaging, but got {key!r}. "
                 "Settings for all candidates go before the first --candidate."
             )
     return settings

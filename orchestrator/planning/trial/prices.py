@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.migrations.subspace import has_subspace
 from orchestrator.planning.trial.arms import Role, custom_methods, described_settings, tried_config, tried_methods
 from orchestrator.planning.trial.results import Results
 from orchestrator.planning.trial.results_file import read_results
@@ -12,7 +13,7 @@ from orchestrator.planning.trial.scale import trained_interval
 from orchestrator.planning.worth.prices import MEASURED, Prices, Thinning, local_steps_of, thinning_of, two_bit_factor
 from orchestrator.planning.worth.reached_loss import priced
 
-KINDS = {"": "exact boundaries", "rounding": "all channels", "narrowing": "fewer channels", "subspace": "a subspace"}
+KINDS = {"": "exact boundaries", "rounding": "all channels", "narrowing": "fewer channels"}
 
 
 def with_trial(config: RunConfig, place: str) -> RunConfig:
@@ -31,6 +32,9 @@ def with_trial(config: RunConfig, place: str) -> RunConfig:
 def _nearest_candidate(results: Results, config: RunConfig, place: str) -> Results:
     """Return the candidate with the config's methods and kind of boundary that shares most of its settings."""
     candidates = [results.of_candidate(row) for row in results.compared[1:]] or [results]
+    candidates = [candidate for candidate in candidates if not has_subspace(candidate.settings)]
+    if not candidates:
+        raise ConfigError(f"--trial {place} has only tried model.subspace, which is gone. Run this config's own trial.")
     methods = custom_methods(config)
     fitting = [candidate for candidate in candidates if tried_methods(candidate.settings) == methods]
     if not fitting:

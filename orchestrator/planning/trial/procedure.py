@@ -32,7 +32,7 @@ def conduct(candidates: Sequence[Candidate], scale: Scale, train: Train, *, with
         elif arm.role not in (Role.BOUNDARIES, Role.ROUNDS):
             changes = {**tuning.changes, "lr": speedup * arm.config.optimizer.lr}  # a narrower model has a higher rate
             trainings[arm.label] = train(with_optimizer_settings(arm, changes))
-    exact = replace(run, model=replace(run.model, subspace=0, codec_ends=""), codec=DENSE, averaging=EXACT)
+    exact = replace(run, model=replace(run.model, codec_ends=""), codec=DENSE, averaging=EXACT)
     rows = [_row(CONTROL_LABEL, exact, scale, [plain], tuning, [trained_plain])]
     rows += [_judged(candidate, scale, train, tuning.applied(plain).config) for candidate in candidates]
     controls = [trained for trained in trainings.values() if trained.role is not Role.FROZEN]

@@ -35,7 +35,6 @@ from sharding.codecs.whole_model import Crossing
 from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import build_stage
-from sharding.model.subspace import learned_box
 from sharding.optimizers.outer import build_outer_optimizer
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import StageSpec, partition
@@ -76,9 +75,6 @@ class _Stage:
         config = self._config
         changes_RP = self._start_P - torch.cat([stack.flatten(1) for stack in self._stacks.values()], 1).cpu()
         average_P = self._average(changes_RP, round_)
-        for (name, parameter), piece in zip(self.trained.items(), self._pieces(average_P), strict=True):
-            if box := learned_box(config.model, name, parameter.shape):  # rounding errors reach what must not change
-                box.clear_outside(piece)
         self._outer.step(average_P, config.averaging, len(round_.steps))
         self._publish()
 

@@ -93,7 +93,6 @@ def small_model(model: ModelConfig, width: int, layers: int) -> ModelConfig:
         num_kv_heads=next(count for count in range(fewest_kv_heads, heads + 1) if heads % count == 0),
         head_dim=0,
         intermediate_size=multiple_of_8(width * model.intermediate_size / model.hidden_size),
-        subspace=0,
         codec_ends="",
     )
 

@@ -47,9 +47,7 @@ class Thinning(NamedTuple):
     rounding: float
     """A unit is one boundary with `FEWEST_BITS` and `codec.rotate`."""
     narrowing: float
-    """A unit is one halving of the channels at one boundary, without a subspace."""
-    subspace: float
-    """A unit is one halving of the channels in which the model learns."""
+    """A unit is one halving of the channels at one boundary."""
 
     def cost(self, prices: Thinning) -> float:
         """Return the sum over all boundaries."""
@@ -109,16 +107,16 @@ def _amount(replicas: int, interval: int) -> float:
     return by_replicas * by_interval
 
 
-MEASURED = Prices(Thinning(0.14, 0.24, 1.75), local_steps=1.5, flowing_steps=_price_of(1.63, replicas=8, interval=8))
+MEASURED = Prices(Thinning(0.14, 0.24), local_steps=1.5, flowing_steps=_price_of(1.63, replicas=8, interval=8))
 """From `scripts/bench quality --open`. Rounds that do not flow are priced by `scripts/bench averaging --replicas`."""
 BEST = Prices(MEASURED.thinning, local_steps=_price_of(1.2, replicas=8, interval=30), least_interval=30)
 """Local steps cost what is published for 512M parameters at width 1,536 (Belilovsky et al., arXiv 2610.19064)."""
-WORST = replace(MEASURED, thinning=Thinning(0.17, 0.33, 2.2), counts_shape=True, lasting_power=2.2)
+WORST = replace(MEASURED, thinning=Thinning(0.17, 0.33), counts_shape=True, lasting_power=2.2)
 """The worst boundaries that we have measured or found published, and a gap of local steps that never closes."""
 
 
 def thinning_of(config: RunConfig, stages: int) -> Thinning:
-    """Return how thin a new model's boundaries are. A subspace counts with any codec."""
+    """Return how thin a new model's boundaries are."""
     model = config.model
     rounding = 0.0
     narrowing = 0.0
@@ -132,9 +130,7 @@ def thinning_of(config: RunConfig, stages: int) -> Thinning:
             narrowing += boundaries * math.log2(model.boundary_width / forward.basis_channels)
         elif any(format_.code_bits(config.train.seq_len) < 8 for format_ in (forward, backward)):
             rounding += boundaries  # not measured: int4 has more bits than `transform`, but no prediction and no basis
-    if model.subspace:
-        return Thinning(rounding, 0.0, math.log2(model.hidden_size / model.subspace))
-    return Thinning(rounding, narrowing, 0.0)
+    return Thinning(rounding, narrowing)
 
 
 def local_steps_of(config: RunConfig, replicas: int, least_interval: int = 1) -> float:

@@ -20,7 +20,6 @@ from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios.churn import ChurnAction
 from orchestrator.config.schedule import schedule_warnings
-from orchestrator.config.subspace_cost import subspace_warning
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import OpenTokens
@@ -138,12 +137,10 @@ def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:
 
 
 def _method_lines(config: RunConfig) -> list[str]:
-    """Return what the codec, the subspace and the rounds mean for the model."""
+    """Return what the codec and the rounds mean for the model."""
     lines = rounding_lines(config)
     if model_boundaries(config.model, config.codec, config.layout):
         lines.append(NO_PLAIN_LLAMA)
-    if config.model.subspace and config.site.trains:
-        lines.append(subspace_warning(config.model.subspace))
     return [*lines, *round_notes(config), *method_notes(config)]
 
 

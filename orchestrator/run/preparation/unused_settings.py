@@ -135,10 +135,8 @@ def _codec(config: RunConfig) -> Notes:
     if not model.is_pretrained or codec.even_bits or max(ratios) <= UNCALIBRATED_RATIO:
         yield from _unused(config, "this run calibrates nothing", "codec.calibration_tokens")
     sends_all_channels = sent_channels(model.boundary_width, min(ratios)) == model.boundary_width
-    if model.is_pretrained or model.subspace or not sends_all_channels:
-        yield from _unused(config, "it needs a new model, a ratio up to 6 and no model.subspace", "codec.rotate")
-    if model.is_pretrained or not (model.subspace or sends_all_channels):
-        yield from _unused(config, "it needs a new model, and a ratio up to 6 or model.subspace", "codec.predicted_ids")
+    if model.is_pretrained or not sends_all_channels:
+        yield from _unused(config, "it needs a new model and a ratio up to 6", "codec.rotate", "codec.predicted_ids")
 
 
 def _train(config: RunConfig) -> Notes:

@@ -34,7 +34,6 @@ from sharding.model.attention_probe import AttentionProbe
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import StageModule
 from sharding.model.stage import build_stage
-from sharding.model.subspace import learned_box
 from sharding.optimizers.builder import build_whole_optimizer, state_kinds
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
@@ -290,10 +289,6 @@ class ReplicatedModel:
             crossing.finish_step()
 
     def _outer_step(self, stage: _ReplicatedStage, average: Tensor) -> None:
-        pieces = torch.split(average, [math.prod(shape) for shape in stage.shapes.values()])
-        for (name, shape), piece in zip(stage.shapes.items(), pieces, strict=True):
-            if box := learned_box(self._model, name, shape):  # rounding errors reach what must not change
-                box.clear_outside(piece)
         stage.outer.step(average, self._steering.at(self._round.first).averaging, len(self._round.steps))
         for replica in stage.replicas.values():
             replica.load(stage.start)

@@ -147,12 +147,6 @@ def test_slow_homes_get_two_bits_and_the_highest_ratio_and_fast_ones_neither():
 def test_only_narrow_boundaries_need_remote_code():
     assert "trust_remote_code" in next(export_note(plan()))
     assert not list(export_note(plan("codec.ratio=6")))
-    assert not list(export_note(plan("model.subspace=48", "optimizer.decay_embeddings=false")))
-
-
-def test_the_plan_of_a_subspace_promises_no_gain():
-    text = printed(plan("model.subspace=48", "optimizer.decay_embeddings=false"))
-    assert text.startswith("Contributors do not pay") and "a plain model of 0.1" in text
 
 
 def test_a_lab_with_too_few_machines_for_the_stages_is_told_so():

@@ -98,6 +98,14 @@ def test_an_earlier_trial_is_priced_by_the_rounds_that_it_has_trained(tmp_path):
     assert factors[0] == factors[1] > 10
 
 
+def test_a_stored_trial_of_a_subspace_prices_nothing(tmp_path):
+    stored = json.loads((TRIAL / "trial.json").read_text())
+    stored["settings"]["model.subspace"] = "72"
+    (tmp_path / "trial.json").write_text(json.dumps(stored))
+    with pytest.raises(ConfigError, match=r"has only tried model\.subspace"):
+        with_trial(load(SHIPPED), str(tmp_path))
+
+
 @pytest.mark.slow
 def test_a_worse_trial_gives_a_worse_plan(tmp_path, capsys):
     file = tmp_path / "lab.yml"
@@ -120,7 +128,7 @@ def test_a_worse_trial_gives_a_worse_plan(tmp_path, capsys):
         ({"rounds": None}, [], "diverged"),
         ({"boundaries": None}, [], "diverged"),
         ({"plain": math.nan}, [], "is not the trial.json"),
-        ({}, ["model.subspace=64"], "has tried all channels, but this config has a subspace"),
+        ({}, ["codec.ratio=16"], "has tried all channels, but this config has fewer channels"),
     ],
 )
 def test_a_trial_that_says_nothing_about_the_config_is_refused(tmp_path, losses, settings, words):

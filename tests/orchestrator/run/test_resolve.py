@@ -8,7 +8,6 @@ import pytest
 
 from orchestrator.config.loading import command_defaults, load
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.preparation.resolve import resolve_config
 
@@ -66,12 +65,6 @@ def test_a_vocabulary_that_makes_a_stage_too_large_is_refused(corpus: str) -> No
         resolved(corpus, *larger)
     enough = str(caught.value).rpartition(" ")[2].rstrip(".")
     assert resolved(corpus, *larger, f"layout.max_model_share={enough}")
-
-
-@pytest.mark.parametrize("channels", [0, 48])
-def test_a_run_with_a_subspace_hears_what_that_costs(corpus, capsys, channels):
-    resolve_config(resolved(corpus, f"model.subspace={channels}", "optimizer.decay_embeddings=false"), PlainConsole())
-    assert ("learns like a much smaller one" in capsys.readouterr().out) == bool(channels)
 
 
 def test_two_stages_need_no_share_on_ones_own_cluster(corpus):

@@ -1,4 +1,4 @@
-"""The recipe of the open configs trains as transformers' model does, with and without a subspace."""
+"""The recipe of the open configs trains as transformers' model does."""
 
 from __future__ import annotations
 
@@ -42,15 +42,13 @@ LAYOUTS = {
     "muon": [*TWO_BY_TWO, "local.zero_stage=3", "local.activation_checkpointing=true"],
 }
 """Four ranks for each optimizer."""
-SUBSPACE = 16
 
 
 class Comparison:
     """The corpus, the samples and the initial weights that all trainings share."""
 
-    def __init__(self, folder: Path, subspace: int = 0) -> None:
+    def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._subspace = subspace
         texts = (f"Baker {number}" + " hides" * (number % 4) for number in range(300))
         (folder / "corpus.txt").write_text("<|endoftext|>".join(texts))
         config = self.config("adamw")
@@ -62,12 +60,11 @@ class Comparison:
 
     def config(self, optimizer: str, *settings: str):
         data = [f"data.source={self._folder / 'corpus.txt'}", f"data.cache={self._folder / 'cache'}"]
-        chosen = [f"optimizer.name={optimizer}", f"model.subspace={self._subspace}"]
-        return resolve_data(load(None, [*SETTINGS, *data, *chosen, *settings]))
+        return resolve_data(load(None, [*SETTINGS, *data, f"optimizer.name={optimizer}", *settings]))
 
     def _plain(self, optimizer: str, **changes):
         samples = torch.from_numpy(self.samples).long()
-        return train_plainly(self.initial, samples, optimizer, **{"subspace": self._subspace} | changes)
+        return train_plainly(self.initial, samples, optimizer, **changes)
 
     def exported(self, weights):
         """Return the model that transformers loads from `tessera export`."""
@@ -107,15 +104,9 @@ def comparison(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def confined(comparison, tmp_path_factory):
-    return Comparison(tmp_path_factory.mktemp("subspace"), SUBSPACE)
-
-
-@pytest.fixture(scope="module")
-def of_four_ranks(comparison, confined, tmp_path_factory):
+def of_four_ranks(comparison, tmp_path_factory):
     folder = tmp_path_factory.mktemp("ranks")
     cases = {name: Sections.taken_from(comparison.config(name, *local)) for name, local in LAYOUTS.items()}
-    cases["subspace"] = Sections.taken_from(confined.config("muon", *LAYOUTS["adamw"]))
     torch.save({"samples": comparison.samples, "cases": cases}, folder / "given.pt")
     command = [sys.executable, "-m", "tests.sharding.support.recipe_worker", str(folder)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
@@ -126,11 +117,6 @@ def of_four_ranks(comparison, confined, tmp_path_factory):
 @pytest.mark.parametrize("optimizer", LAYOUTS)
 def test_stages_with_tensor_parallelism_and_zero_equal_the_plain_loop(optimizer, comparison, of_four_ranks):
     comparison.assert_plain(Trained(**of_four_ranks[optimizer]), optimizer)
-
-
-def test_so_does_a_model_with_a_subspace_whose_other_channels_get_no_gradient(confined, of_four_ranks):
-    confined.assert_plain(Trained(**of_four_ranks["subspace"]), "muon")
-    assert distance(confined.plain("muon", subspace=0).model, confined.plain("muon").model) > 1e-3
 
 
 def test_stages_of_one_rank_equal_the_plain_loop(comparison):

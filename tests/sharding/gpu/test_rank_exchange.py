@@ -40,7 +40,6 @@ def sections_of(run):
         "muon": {"model": MODEL, "optimizer": replace(adamw, name="muon")},
         "lora": {"model": replace(MODEL, lora_rank=2), "optimizer": adamw},
         "rounds": {"model": MODEL, "optimizer": adamw, "averaging": AveragingConfig(interval=2)},
-        "subspace": {"model": replace(MODEL, subspace=8), "optimizer": adamw},
     }[run]
 
 
@@ -95,7 +94,6 @@ LAYOUTS = {
             ("lora", WHOLE, {"zero_stage": 3}),
             ("rounds", WHOLE, {"zero_stage": 3}),
             ("rounds", BUCKETS, {"zero_stage": 1}),
-            ("subspace", WHOLE, {"zero_stage": 1}),
         ],
     ),
     "two by two": (

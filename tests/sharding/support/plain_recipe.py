@@ -100,7 +100,6 @@ def train_plainly(
     z_loss: float = Z_LOSS,
     mask_documents: bool = True,
     decay_embeddings: bool = False,
-    subspace: int = 0,
     embedding_lr_ratio: float = 3.0,
 ) -> PlainTraining:
     """Train a copy of a model on samples [steps, microbatches, B, T + 1]."""
@@ -113,11 +112,6 @@ def train_plainly(
         loss, logits = loss_of(model, microbatches.flatten(0, 1), mask_documents)
         model.zero_grad()
         (loss + z_loss * logits.logsumexp(1).square().mean()).backward()
-        if subspace:
-            model.model.embed_tokens.weight.grad[:, subspace:] = 0
-            for layer in model.model.layers[:-1]:
-                layer.self_attn.o_proj.weight.grad[subspace:] = 0
-                layer.mlp.down_proj.weight.grad[subspace:] = 0
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         for update in updates:
             for group in update.param_groups:

@@ -72,7 +72,7 @@ def test_the_control_is_exact_trains_the_same_samples_and_can_be_loaded_from_its
     file = tmp_path / "control.yaml"
     file.write_text(as_yaml(exact_control(config), values_of=as_settings))
     control = load(str(file))
-    assert (control.codec.name, control.model.subspace) == ("dense", 0)
+    assert control.codec.name == "dense"
     assert (control.averaging.interval, control.averaging.bits) == (1, 32)
     assert (control.train, control.optimizer, control.data) == (config.train, config.optimizer, config.data)
 

@@ -29,9 +29,7 @@ def test_at_every_width_all_models_train_on_the_same_tokens_and_on_enough(name):
         assert arms[Role.ROUNDS].averaging == config.averaging
 
 
-@pytest.mark.parametrize(
-    ("settings", "channels"), [(["codec.ratio=128", "model.subspace=72"], 8), (["codec.ratio=6"], 96)]
-)
+@pytest.mark.parametrize(("settings", "channels"), [(["codec.ratio=6"], 96)])
 def test_a_sent_value_has_the_bits_that_it_has_in_the_run(settings, channels):
     def sent(config):
         formats = [message_format(config.codec, config.model, direction) for direction in Direction]

@@ -44,7 +44,6 @@ def trained(kind, config):
         (["codec.name=topk", "optimizer.name=sgd"], 2, 0.02),
         (["averaging.bits=4", "averaging.flowing=false"], 2, 0.02),
         (["codec.name=transform", "optimizer.name=sgd"], 2, 0.02),
-        (["codec.name=transform", "codec.ratio=16", "model.subspace=384", "optimizer.name=sgd"], 2, 0.02),
     ],
 )
 def test_the_weights_move_as_in_the_reference(tmp_path, examples, register, settings, waves, tolerance):
