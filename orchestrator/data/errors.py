@@ -23,6 +23,10 @@ class BadDocumentError(DataError):
     """A PDF or Word file is damaged, encrypted, a scan or above a limit. Among other files, it is left out."""
 
 
+class NoAnswersError(DataError):
+    """The person that `data.field` names has written nothing in a chat. Among other files, it is left out."""
+
+
 def all_held_out(source: str) -> DataError:
     """Return the error for a source that has nothing but what the run validates or evaluates on."""
     return DataError(

@@ -16,14 +16,6 @@ _POINTS = "that only points at a canvas or a picture"
 _UNPLACED = "of a chat in which an unknown answer is rated down"
 
 
-def is_chatgpt(row: Mapping[Any, Any]) -> bool:
-    """Whether a row is such a chat."""
-    nodes = row.get("mapping")
-    if not isinstance(nodes, Mapping):
-        return False
-    return "current_node" in row or any(isinstance(one, Mapping) and "message" in one for one in nodes.values())
-
-
 def chatgpt_branch(row: Mapping[Any, Any], rated_down: RatedDown) -> Branch:
     """Return what the user has seen of the chat."""
     nodes = row["mapping"]

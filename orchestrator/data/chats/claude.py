@@ -7,7 +7,7 @@ from typing import Any
 
 from orchestrator.data.chats.branch import TOOLS, UNFINISHED, Branch, path_to
 from orchestrator.data.chats.markup import without_claude_marks
-from orchestrator.data.chats.ratings import RATED_DOWN, is_rated_down
+from orchestrator.data.chats.ratings import RATED_DOWN, RatedDown, is_rated_down
 
 MESSAGES = "chat_messages"
 _PARENT = "parent_message_uuid"
@@ -15,15 +15,7 @@ _FILE_TOOLS = ("create_file", "str_replace", "present_files")
 _POINTS = "that only points at a changed artifact or a file"
 
 
-def is_claude(row: Mapping[Any, Any]) -> bool:
-    """Whether a row is such a chat."""
-    messages = row.get(MESSAGES)
-    return isinstance(messages, list) and all(
-        isinstance(one, Mapping) and "sender" in one and "role" not in one for one in messages
-    )
-
-
-def claude_branch(row: Mapping[Any, Any]) -> Branch:
+def claude_branch(row: Mapping[Any, Any], rated_down: RatedDown) -> Branch:
     """Return what the user has seen of the chat."""
     branch = Branch()
     for message in _visible(row):

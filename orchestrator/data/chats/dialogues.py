@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import re
 import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-ANSWERS_FROM = "from:"
-"""The prefix of a `data.field` that names the person, or several with commas between them."""
+from orchestrator.data.chats.messenger_signs import ANSWERS_FROM, without_direction_marks
 
 PAUSE_S = 3 * 3600
 """After a longer silence, people begin another subject."""
@@ -21,7 +19,6 @@ NOTICES = "notices and placeholders"
 _UNASKED = "messages that answer nobody"
 _UNSEEN = "messages about a picture or file"
 _FORWARDED = "forwarded messages"
-_DIRECTION_MARKS = re.compile("[\u200e\u200f\u202a-\u202e\u2066-\u2069]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +71,6 @@ def _older_topics(messages: Sequence[Message], threads: Sequence[str]) -> set[st
     # Any chat has a few replies to older messages, but in a group with topics most messages are such replies.
     has_topics = bool(talks) and 2 * sum(map(len, senders.values())) > sum(bool(message.sender) for message in messages)
     return set(senders) if has_topics else talks
-
-
-def without_direction_marks(text: str) -> str:
-    """Return a text without the invisible characters that messengers put around names and numbers."""
-    return text if text.isascii() else _DIRECTION_MARKS.sub("", text)
 
 
 def _plain_name(name: str) -> str:

@@ -18,19 +18,6 @@ _META_ATTACHMENTS = ("photos", "videos", "audio_files", "files", "gifs", "media"
 _META_NOTICE = re.compile(r"(Reacted \S{1,8} to your message|Liked a message|.{1,60} sent an attachment\.) ?")
 
 
-def messenger_of(message: object) -> str:
-    """Return the name of the program whose export has such messages, or nothing."""
-    if not isinstance(message, Mapping):
-        return ""
-    if "role" in message or ("from" in message and ("value" in message or "content" in message)):  # a turn
-        return ""
-    if "text" in message and not message.keys().isdisjoint(("from", "actor", "date_unixtime")):
-        return "Telegram"
-    if "content" in message and isinstance(author := message.get("author"), Mapping) and "role" not in author:
-        return "Discord"
-    return "Messenger" if "sender_name" in message or "senderName" in message else ""
-
-
 def _telegram(message: Mapping[str, Any]) -> Message:
     if message.get("type") == "service":
         opens_topic = message.get("action") == "topic_created"

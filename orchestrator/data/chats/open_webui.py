@@ -8,36 +8,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from orchestrator.data.chats.assistants import chat_in, is_feedback_row, tree_of
 from orchestrator.data.chats.branch import UNFINISHED, Branch, path_to
 from orchestrator.data.chats.markup import without_details, without_source_numbers
-from orchestrator.data.chats.ratings import RATED_DOWN, is_down, is_rated_down
+from orchestrator.data.chats.ratings import RATED_DOWN, RatedDown, is_down, is_rated_down
 
 
-def is_open_webui(row: Mapping[Any, Any]) -> bool:
-    """Whether a row is a chat or a rating."""
-    return _is_feedback(row) or bool(_tree(_chat(row)))
-
-
-def _is_feedback(row: Mapping[Any, Any]) -> bool:
-    return "snapshot" in row and isinstance(row.get("data"), Mapping) and "rating" in row["data"]
-
-
-def _chat(holder: Mapping[Any, Any]) -> Mapping[Any, Any]:
-    while isinstance(holder.get("chat"), Mapping):
-        holder = holder["chat"]
-    return holder
-
-
-def _tree(chat: Mapping[Any, Any]) -> Mapping[Any, Any]:
-    history = chat.get("history")
-    nodes = history.get("messages") if isinstance(history, Mapping) else None
-    return nodes if isinstance(nodes, Mapping) else {}
-
-
-def open_webui_branch(row: Mapping[Any, Any]) -> Branch:
+def open_webui_branch(row: Mapping[Any, Any], rated_down: RatedDown) -> Branch:
     """Return what the user has seen of a chat. Of a row of feedback, only the rated answer is learned."""
-    is_feedback = _is_feedback(row)
-    chat = _chat(row["snapshot"] or {} if is_feedback else row)
+    is_feedback = is_feedback_row(row)
+    chat = chat_in(row["snapshot"] or {} if is_feedback else row)
     rated = (row.get("meta") or {}).get("message_id") if is_feedback else None
     messages = _messages(chat, rated)
     branch = Branch()
@@ -61,7 +41,7 @@ def open_webui_branch(row: Mapping[Any, Any]) -> Branch:
 
 def _messages(chat: Mapping[Any, Any], rated: object) -> list[Any]:
     """Return the branch that ends with the rated answer, or else the visible one."""
-    if tree := _tree(chat):
+    if tree := tree_of(chat):
         is_lost = rated is not None and rated not in tree
         return [] if is_lost else path_to(rated or chat["history"].get("currentId"), tree, "parentId")
     listed = list(chat.get("messages") or ())

@@ -1,8 +1,4 @@
-"""Reads the text file of WhatsApp's "Export chat". Its dates and placeholders are in the phone's language.
-
-Android    2/1/26, 10:00 - Mira: Hello
-iPhone     [01.02.26, 10:00:07] Mira: Hello
-"""
+"""Reads the text file of WhatsApp's "Export chat". Its dates and placeholders are in the phone's language."""
 
 from __future__ import annotations
 
@@ -11,30 +7,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from orchestrator.data.chats.dates import day_numbers
-from orchestrator.data.chats.dialogues import Message, without_direction_marks
+from orchestrator.data.chats.dialogues import Message
+from orchestrator.data.chats.messenger_signs import NOTICE_MARK, SENDER, stamp_of, without_direction_marks
 from orchestrator.data.chats.whatsapp_notices import is_notice, is_poll_or_location
 
-_MARK = "\u200e"
-"""An iPhone writes it before every notice and placeholder, in all languages."""
-_NAME = r"[^\W\d_][^\d\s\[\]:<>()/,–-]{0,13}"
-"""Of a month or a weekday, with the dots and vowel signs that it may have."""
-_DATE = (
-    r"(?P<date>\d{1,4}(?:[./-] ?\d{1,2}[./-] ?|[年년] ?\d{1,2}[月월] ?"
-    rf"|\.?[ /-]{_NAME}(?: {_NAME}){{0,2}}(?: \d\d?,|,)?[ /-])\d{{1,4}}|{_NAME} \d\d?,? \d{{4}})"
-    rf"(?:[日일.]? ?[(（]{_NAME}[)）])?"
-)
-_WORD = r"[^\d\[\]:<>()–-]{0,18}?"
-"""What a language has around its numbers, such as `klo`, `г.,` or a word for the time of day."""
-_TIME = rf"(?P<hour>\d\d?)(?:[:.]|\s?h\s?)(?P<minute>\d\d)(?P<second>(?:[:.]|\smin\s)\d\d)?(?P<after>{_WORD})"
-_DATE_FIRST = rf"(?P<weekday>{_NAME},? )??{_DATE}(?=\D)(?P<before>{_WORD}){_TIME}"
-_TIME_FIRST = rf"(?P<before>[^\W\d_]{{0,2}}\s?){_TIME}\s{_DATE}\.?"
-_STAMPS = (
-    re.compile(rf"{_DATE_FIRST}\s[-–]\s"),
-    re.compile(rf"\[{_DATE_FIRST}\]\s"),
-    re.compile(rf"{_TIME_FIRST}\s[-–]\s"),
-    re.compile(rf"\[{_TIME_FIRST}\]\s"),
-)
-_SENDER = re.compile(r'([^:"“”„«»]{1,60}):(?: |$)')
 _AFTERNOON = re.compile(r"p\.?\s?m|nachm|abends|tarde|noite|\bCH\b|下午|晚上|午後|오후|ÖS|م", re.IGNORECASE)
 _MORNING = re.compile(r"(?<![a-z])a\.?\s?m|vorm|nachts|上午|凌晨|午前|오전|ÖÖ|ص", re.IGNORECASE)
 _ATTACHMENT = re.compile(
@@ -57,43 +33,8 @@ _WORDS_FOR_ATTACHED = re.compile(
     r"(?i)attach|angeh|adjunt|joint|anex|allegat|bijge|bifog|vedh|vedl|liit|załącz|прикре|добавлен|ekli|lampir"
     r"|p[řr]ilo[žz]|csatol|atașat|додано|вкладен|đính|συν[ηά]|添付|附|첨부|مرفق|מצורף"
 )
-_EDITED = re.compile(rf"(?<=\S)\s(?:{_MARK}<[^<>:]+>|<[^\W\d_]+(?: [^\W\d_]+){{1,5}}\.?>)\Z")
-_EDITED_WORDS = re.compile(r"edit|bearbeitet|modifi|bewerkt|измен|" + _MARK)
-_NAMED_SO = re.compile(r"whatsapp|^_chat\b", re.IGNORECASE)
-_LIKE_A_LOG = re.compile(r"[A-Z]+|\S*[._\[]\S*|(?i:info|debug|warn(ing)?|error|note)")
-_EXAMINED_LINES = 200
-
-
-def _stamp(line: str) -> re.Match[str] | None:
-    plain = without_direction_marks(line[:120])
-    return next((found for pattern in _STAMPS if (found := pattern.match(plain))), None)
-
-
-def begins_with_stamp(text: str) -> bool:
-    """Whether a text begins with the time of a message."""
-    return _stamp(text.lstrip()) is not None
-
-
-def has_messages(beginning: str) -> bool:
-    """Whether any line of a text is like a message."""
-    stamps = filter(None, map(_stamp, beginning.splitlines()[:_EXAMINED_LINES]))
-    return any(_SENDER.match(one.string, one.end()) for one in stamps)
-
-
-def is_whatsapp(beginning: str, name: str) -> bool:
-    """Whether a file is surely an export, and not a log or a diary, whose lines begin with a time as well."""
-    if not begins_with_stamp(beginning):
-        return False
-    stamps = list(filter(None, map(_stamp, beginning.splitlines()[:_EXAMINED_LINES])))
-    said = [(found[1], one.string[found.end() :]) for one in stamps if (found := _SENDER.match(one.string, one.end()))]
-    if not said:
-        return False
-    if _NAMED_SO.search(name) or f": {_MARK}" in beginning or any(text == "<Media omitted>" for _, text in said):
-        return True
-    senders = {sender for sender, _ in said}
-    is_exact = all(", " in one[0] and bool(one["second"]) == one[0].startswith("[") for one in stamps)
-    is_talk = 1 < len(senders) < len(said) and 2 * len(said) > len(stamps)
-    return is_exact and is_talk and not any(map(_LIKE_A_LOG.fullmatch, senders))
+_EDITED = re.compile(rf"(?<=\S)\s(?:{NOTICE_MARK}<[^<>:]+>|<[^\W\d_]+(?: [^\W\d_]+){{1,5}}\.?>)\Z")
+_EDITED_WORDS = re.compile(r"edit|bearbeitet|modifi|bewerkt|измен|" + NOTICE_MARK)
 
 
 def whatsapp_messages(lines: Iterable[str]) -> list[Message]:
@@ -118,7 +59,7 @@ def _entries(lines: Iterable[str]) -> Iterator[tuple[re.Match[str], list[str]]]:
     current: re.Match[str] | None = None
     held: list[str] = []
     for line in map(str.rstrip, lines):
-        stamp = _stamp(line)
+        stamp = stamp_of(line)
         # A person's list of appointments may have weekdays before its dates, where the export has none.
         if stamp is None or (current is not None and _has_weekday(stamp) and not _has_weekday(current)):
             held.append(line)
@@ -137,10 +78,10 @@ def _has_weekday(stamp: re.Match[str]) -> bool:
 
 def _parts(stamp: re.Match[str], lines: Sequence[str]) -> tuple[str, str, bool]:
     """Return the sender, the text, and whether an iPhone has marked the line as one with an attachment."""
-    if (sender := _SENDER.match(stamp.string, stamp.end())) is None:
+    if (sender := SENDER.match(stamp.string, stamp.end())) is None:
         return "", "", False
     body = "\n".join([lines[0].split(":", stamp[0].count(":") + 1)[-1], *lines[1:]]).strip()
-    return " ".join(sender[1].lstrip("~").split()), body, lines[0].startswith(f"{_MARK}[")
+    return " ".join(sender[1].lstrip("~").split()), body, lines[0].startswith(f"{NOTICE_MARK}[")
 
 
 def _message(name: str, body: str, remarks: set[str], *, is_marked: bool) -> Message:
@@ -154,13 +95,13 @@ def _message(name: str, body: str, remarks: set[str], *, is_marked: bool) -> Mes
     first, _, caption = plain.partition("\n")
     if (file := _FILE.fullmatch(first)) is not None:
         repeats_name = caption.strip() in (file["name"], file["stem"])
-        if repeats_name or body.startswith(_MARK) or file["remark"] in remarks or _is_attached(file):
+        if repeats_name or body.startswith(NOTICE_MARK) or file["remark"] in remarks or _is_attached(file):
             return Message(name, "" if repeats_name else caption.strip(), has_attachment=True)
     if _ATTACHMENT.fullmatch(first):
         return Message(name, caption.strip(), has_attachment=True)
-    if is_marked and _MARK in body:  # a caption, and the placeholder after it
-        return Message(name, without_direction_marks(body.partition(_MARK)[0]).strip(), has_attachment=True)
-    return Message(name, "" if body.startswith(_MARK) else without_direction_marks(body).strip())
+    if is_marked and NOTICE_MARK in body:  # a caption, and the placeholder after it
+        return Message(name, without_direction_marks(body.partition(NOTICE_MARK)[0]).strip(), has_attachment=True)
+    return Message(name, "" if body.startswith(NOTICE_MARK) else without_direction_marks(body).strip())
 
 
 def _is_attached(file: re.Match[str]) -> bool:

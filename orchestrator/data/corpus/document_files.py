@@ -11,16 +11,27 @@ from typing import BinaryIO
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.corpus.text import text_documents
+from orchestrator.data.documents.pdf import pdf_text
+from orchestrator.data.documents.word import word_text
 from orchestrator.data.errors import BadDocumentError
 from orchestrator.data.notes import Topic
 
 MAX_BYTES = 512 * 2**20
 
 
-def read_document(
-    text_of: Callable[[BinaryIO, str, Counter[str]], str], stream: BinaryIO, field: str, path: str, reading: Reading
+def read_pdf(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[bytes]:
+    """Yield the text of a PDF file. Raises DataError."""
+    return _documents(pdf_text, stream, path, reading)
+
+
+def read_word(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[bytes]:
+    """Yield the text of a Word file. Raises DataError."""
+    return _documents(word_text, stream, path, reading)
+
+
+def _documents(
+    text_of: Callable[[BinaryIO, str, Counter[str]], str], stream: BinaryIO, path: str, reading: Reading
 ) -> Iterator[bytes]:
-    """Yield what `text_of` finds in a file. Raises DataError."""
     name = os.path.basename(path)
     removed: Counter[str] = Counter()
     with seekable(stream) as file:

@@ -7,8 +7,8 @@ import re
 import zipfile
 from collections.abc import Callable, Collection, Mapping
 
+from orchestrator.data.chats.messenger_signs import begins_with_stamp
 from orchestrator.data.chats.ratings import RatedDown, rated_down_in
-from orchestrator.data.chats.whatsapp import begins_with_stamp
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, MAX_VALUES
 from orchestrator.data.errors import DataError
 

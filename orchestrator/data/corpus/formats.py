@@ -1,38 +1,28 @@
-"""The table of file formats: how each is recognised, and how it is read or what to do instead."""
+"""The table of file formats: how each is recognised, and its reader or what to do instead.
+
+The table names each reader, and imports it for the first file of its format. So a corpus of plain text loads no other
+one. A new format is a function like `text.read_text` and a line in `FORMATS`.
+"""
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import BinaryIO, cast
 
-from orchestrator.data.corpus import records, warc
+from orchestrator.data.chats.messenger_signs import names_person
+from orchestrator.data.corpus import sniffing
 from orchestrator.data.corpus.conversations import Document
-from orchestrator.data.corpus.document_files import read_document
 from orchestrator.data.corpus.embedded_pictures import may_have_pictures
-from orchestrator.data.corpus.encodings import SAMPLE_BYTES, as_utf8, is_binary, not_text
+from orchestrator.data.corpus.encodings import as_utf8, is_binary, not_text
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, chats_in, ratings_path, read_ratings
-from orchestrator.data.corpus.json_rows import begins_like_json, begins_with_row, has_rows_in_sequence, json_documents
-from orchestrator.data.corpus.messenger_files import (
-    check_form,
-    is_messenger_json,
-    is_whatsapp_text,
-    names_person,
-    read_messenger_json,
-    read_whatsapp,
-)
-from orchestrator.data.corpus.parquet import read_parquet
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading
-from orchestrator.data.corpus.selection import OWN, OWN_BEGINNING
 from orchestrator.data.corpus.streams import seekable, split_beginning
-from orchestrator.data.corpus.tables import begins_like_table, table_documents
-from orchestrator.data.corpus.text import read_utf8_text
 from orchestrator.data.corpus.unpacking import DECOMPRESSORS, check_growth, decompressed
-from orchestrator.data.documents import pdf, word
 from orchestrator.data.errors import BadDocumentError, DataError
 from orchestrator.data.notes import Topic
 
@@ -51,50 +41,25 @@ _ENDING = re.compile(r"\.\w+(?=\Z|\?[\w.-]+=)")
 
 @dataclass(frozen=True)
 class Format:
-    """A file format. Either `read` or `advice` is set."""
+    """A file format. Either `reader` or `advice` is set."""
 
     name: str
-    endings: tuple[str, ...]
+    endings: tuple[str, ...] = ()
     mark: re.Pattern[bytes] | None = None
     """The first bytes by which a file without a known ending is recognised. A format needs them if it is read, or if
     its files could pass for text."""
-    read: Callable[[BinaryIO, str, str, Reading], Iterator[Document]] | None = None
-    """Yields the documents of a stream, given `data.field` and the path. A format without a `mark` gets UTF-8."""
+    reader: str = ""
+    """`MODULE:FUNCTION`, with the arguments and the result of `read`."""
     advice: str = ""
     """What to do with a file that is not read."""
+
+    def read(self, stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+        """Yield the documents of a stream, which is in UTF-8 unless the format has a `mark`. Raises DataError."""
+        yield from pkgutil.resolve_name(self.reader)(stream, field, path, reading)
 
 
 def _begins(pattern: bytes) -> re.Pattern[bytes]:
     return re.compile(pattern, re.DOTALL)
-
-
-def _read_export(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
-    """Yield the chats in a zip archive, as which ChatGPT, Claude and WhatsApp hand out their exports."""
-    with seekable(stream) as file:
-        check_archive(file, path)
-        with zipfile.ZipFile(file) as archive:
-            sizes = {one.filename: (one.compress_size, one.file_size) for one in archive.infolist()}
-            chats = chats_in(archive)
-            for name in sorted(sizes.keys() - {*chats, *map(ratings_path, chats)}):
-                reading.notes.add(Topic.LEFT, BESIDE_CHATS, name, int(not name.endswith("/")))
-            for name in chats:
-                check_growth(path, *sizes[name])
-                rated = reading
-                if (ratings := ratings_path(name)) in sizes:
-                    check_growth(path, *sizes[ratings])
-                    with archive.open(ratings) as member:
-                        content = member.read(MAX_ROW_BYTES + 1)
-                    rated = replace(reading, rated_down=read_ratings(content, f"{path}/{ratings}"))
-                with archive.open(name) as member:
-                    yield from read_file(cast(BinaryIO, member), field, f"{path}/{name}", rated)
-
-
-def check_archive(file: BinaryIO, path: str) -> None:
-    """Raise DataError unless a zip archive is the export of a chat program."""
-    with suppress(zipfile.BadZipFile, RuntimeError), zipfile.ZipFile(file) as archive:  # the second: a password
-        if chats_in(archive):
-            return
-    raise _unreadable(Format(ARCHIVE.name, (), advice=_UNPACK), path)
 
 
 _UNPACK = "unpack it and name its folder in data.source"
@@ -105,20 +70,25 @@ _EXPORT = "save its text as a text file"
 _ZIP = _begins(rb"PK(\x03\x04|\x05\x06)")
 _OLD_OFFICE = _begins(rb"\xd0\xcf\x11\xe0")
 
-TEXT = Format("text", (), read=lambda stream, field, path, reading: read_utf8_text(stream, path, reading))
+TEXT = Format("text", reader="orchestrator.data.corpus.text:read_text")
 """Everything that is not in the table."""
-JSON = Format("JSON", (".jsonl", ".ndjson", ".json", ".jsonlines"), read=json_documents)
-TABLE = Format("a table", (".csv", ".tsv"), read=table_documents)
-PARQUET = Format("Parquet", (".parquet",), _begins(rb"PAR1"), read=read_parquet)
-MESSENGER = Format("a messenger's export", (), read=read_messenger_json)
-WHATSAPP = Format("WhatsApp's export", (), read=read_whatsapp)
-ARCHIVE = Format("a zip archive", (".zip",), _ZIP, read=_read_export)
-PDF = Format(pdf.NAME, (".pdf",), _begins(rb"%PDF-"), read=partial(read_document, pdf.pdf_text))
-WORD = Format(word.NAME, (".docx",), _ZIP, read=partial(read_document, word.word_text))
-WARC = Format(warc.NAME, (".warc", ".wet"), _begins(rb"WARC/[01]\.\d+\r?\n"), read=warc.read_warc)
-MAILBOX = Format("a mailbox", (), read=records.read_mailbox)
-ARTICLES = Format("wikiextractor's articles", (), read=records.read_articles)
-POSTS = Format("Stack Exchange's dump", (), read=records.read_posts)
+JSON = Format(
+    "JSON", (".jsonl", ".ndjson", ".json", ".jsonlines"), reader="orchestrator.data.corpus.json_rows:read_json"
+)
+TABLE = Format("a table", (".csv", ".tsv"), reader="orchestrator.data.corpus.tables:read_table")
+PARQUET = Format("Parquet", (".parquet",), _begins(rb"PAR1"), "orchestrator.data.corpus.parquet:read_parquet")
+ARCHIVE = Format("a zip archive", (".zip",), _ZIP, "orchestrator.data.corpus.formats:read_archive")
+PDF = Format("a PDF document", (".pdf",), _begins(rb"%PDF-"), "orchestrator.data.corpus.document_files:read_pdf")
+WORD = Format("a Word document", (".docx",), _ZIP, "orchestrator.data.corpus.document_files:read_word")
+WARC = Format(
+    "a web archive", (".warc", ".wet"), _begins(rb"WARC/[01]\.\d+\r?\n"), "orchestrator.data.corpus.warc:read_warc"
+)
+# Only `sniffing` recognises these.
+MESSENGER = Format("a messenger's export", reader="orchestrator.data.corpus.messenger_files:read_messenger_json")
+WHATSAPP = Format("WhatsApp's export", reader="orchestrator.data.corpus.messenger_files:read_whatsapp")
+MAILBOX = Format("a mailbox", reader="orchestrator.data.corpus.records:read_mailbox")
+ARTICLES = Format("wikiextractor's articles", reader="orchestrator.data.corpus.records:read_articles")
+POSTS = Format("Stack Exchange's dump", reader="orchestrator.data.corpus.records:read_posts")
 WIKI = Format(
     "a dump of a wiki",
     (),
@@ -163,6 +133,7 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
     reading = reading or Reading()
     file = path.rpartition("/")[2]
     name = file.lower()
+
     raw = stream
     beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
     check_pointer(beginning, path)
@@ -173,61 +144,95 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
     if not beginning:
         reading.notes.add(Topic.LEFT, "empty", file)
         return
-    found = _recognise(beginning, path, name)
-    is_excerpt = found is WIKI and ".xml" not in name  # enwik8 and enwik9 are meant to be learned with their markup
-    if is_excerpt or (found in (WARC, WIKI) and reading.format == "text"):
-        found = TEXT
-    if found.read is not None and found.mark is None:
+
+    found = _recognise(beginning, path, name, reading)
+    if not found.reader:
+        raise _unreadable(found, path)
+    if found.mark is None:
         beginning, stream = split_beginning(as_utf8(stream, path, reading.encoding), _BEGINNING_BYTES)
-        if found is TEXT and OWN_BEGINNING.match(beginning):
-            reading.notes.add(Topic.LEFT, OWN, file)
+        if found is TEXT and sniffing.OWN_BEGINNING.match(beginning):
+            reading.notes.add(Topic.LEFT, sniffing.OWN, file)
             return
-        if name.endswith(".doc") and is_binary(beginning[:SAMPLE_BYTES]):
+        if name.endswith(".doc") and is_binary(beginning):
             raise BadDocumentError(f"{path} is in an old format of a word processor; save a copy as .docx.")
         found = _CHOSEN.get(reading.format) or _kind_of_text(found, beginning, field, path, name)
-        if found is JSON and is_messenger_json(beginning, field):
+        if found is JSON and sniffing.is_messenger_json(beginning, field):
             found = MESSENGER
-        if found is POSTS and records.stack_exchange_table(beginning, name) not in ("posts", "comments"):
+        if found is POSTS and sniffing.stack_exchange_table(beginning, name) not in ("posts", "comments"):
             reading.notes.add(Topic.LEFT, "beside Stack Exchange's posts", file)
             return
-    elif raw.seekable():
+    elif raw.seekable():  # these formats have their index at the end, and need not be copied then
         stream = raw
-    if found.read is None:
-        raise _unreadable(found, path)
-    if names_person(field) and found not in (MESSENGER, WHATSAPP, ARCHIVE):
-        if found in (TEXT, PDF, WORD, MAILBOX, ARTICLES, POSTS):
-            raise DataError(
-                f"{path} is no export of WhatsApp, Telegram, Discord or Messenger, which data.field={field} is for; "
-                "leave it out, or give it a place of its own in data.mix."
-            )
-        field = "text"  # files of conversations may lie beside the exports
+
+    field = _field_of(found, field, path)
     reading.notes.add(Topic.TAKEN, found.name, file, int(found is not ARCHIVE))
     try:
         yield from found.read(stream, field, path, reading)
     except DataError as error:
-        if found in (JSON, TABLE) and is_binary(beginning):  # the parser only names a symptom
+        if found not in (JSON, TABLE):
+            raise
+        if is_binary(beginning):  # the parser only names a symptom
             raise not_text(path) from None
-        if found in (JSON, TABLE) and reading.format == "auto" and _named(name) is None:
-            raise DataError(
-                f"{str(error)[:-1]} (it looks like {found.name}; data.format=text reads it as text)."
-            ) from None
+        if reading.format == "auto" and _named(name) is None:
+            sentence = str(error).removesuffix(".")
+            raise DataError(f"{sentence} (it looks like {found.name}; data.format=text reads it as text).") from None
         raise
 
 
+def _field_of(found: Format, field: str, path: str) -> str:
+    """Return what `data.field` means for a file. Raises DataError if it names a person, and the file is no chat."""
+    if not names_person(field) or found in (MESSENGER, WHATSAPP, ARCHIVE):
+        return field
+    if found in (TEXT, PDF, WORD, MAILBOX, ARTICLES, POSTS):
+        raise DataError(
+            f"{path} is no export of WhatsApp, Telegram, Discord or Messenger, which data.field={field} is for; "
+            "leave it out, or give it a place of its own in data.mix."
+        )
+    return "text"  # files of conversations may lie beside the exports
+
+
+def read_archive(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+    """Yield the chats in a zip archive, as which ChatGPT, Claude and WhatsApp hand out their exports."""
+    with seekable(stream) as file:
+        check_archive(file, path)
+        with zipfile.ZipFile(file) as archive:
+            sizes = {entry.filename: (entry.compress_size, entry.file_size) for entry in archive.infolist()}
+            chats = chats_in(archive)
+            for name in sorted(sizes.keys() - {*chats, *map(ratings_path, chats)}):
+                reading.notes.add(Topic.LEFT, BESIDE_CHATS, name, int(not name.endswith("/")))
+            for name in chats:
+                check_growth(path, *sizes[name])
+                rated = reading
+                if (ratings := ratings_path(name)) in sizes:
+                    check_growth(path, *sizes[ratings])
+                    with archive.open(ratings) as member:
+                        content = member.read(MAX_ROW_BYTES + 1)
+                    rated = replace(reading, rated_down=read_ratings(content, f"{path}/{ratings}"))
+                with archive.open(name) as member:
+                    yield from read_file(cast(BinaryIO, member), field, f"{path}/{name}", rated)
+
+
+def check_archive(file: BinaryIO, path: str) -> None:
+    """Raise DataError unless a zip archive is the export of a chat program."""
+    with suppress(zipfile.BadZipFile, RuntimeError), zipfile.ZipFile(file) as archive:  # the second: a password
+        if chats_in(archive):
+            return
+    raise _unreadable(Format(ARCHIVE.name, advice=_UNPACK), path)
+
+
 def divisible_format(file: BinaryIO, field: str, path: str, reading: Reading) -> Format | None:
-    """Return PARQUET or JSON if `read_file` would read rows that can also be read by ranges. Raises DataError."""
+    """Return PARQUET or JSON if `read_file` would read rows that may also be read by ranges. Raises DataError."""
     name = path.rpartition("/")[2].lower()
     beginning = file.read(_BEGINNING_BYTES)
     check_pointer(beginning, path)
-    found = _recognise(beginning, path, name)
+    found = _recognise(beginning, path, name, reading)
     if found is PARQUET:
         return found
     is_plain = beginning.startswith(b"{") and b"\0" not in beginning and not reading.encoding
     if found is not JSON or not is_plain or _CHOSEN.get(reading.format, JSON) is not JSON:
         return None
-    check_form(beginning, field, path)
-    file.seek(0)
-    return JSON if not is_messenger_json(beginning, field) and has_rows_in_sequence(file, field, path) else None
+    sniffing.check_form(beginning, field, path)
+    return None if sniffing.is_messenger_json(beginning, field) else JSON
 
 
 def is_its_document(content: bytes, field: str, path: str, reading: Reading) -> bool:
@@ -239,40 +244,40 @@ def is_its_document(content: bytes, field: str, path: str, reading: Reading) -> 
         return False
     if _named(path.lower()) is not None or _ending(path.lower()) in DECOMPRESSORS:
         return False
-    if _ANY_MARK.match(content) or _POINTER.match(content) or OWN_BEGINNING.match(content):
+    if _ANY_MARK.match(content) or _POINTER.match(content) or sniffing.OWN_BEGINNING.match(content):
         return False
     if names_person(field) or may_have_pictures(content) or content.startswith(b"AuthorID"):
         return False
-    if records.is_mailbox(content, path.lower()):
+    if sniffing.is_mailbox(content, path.lower()):
         return False
-    if content[:1].isdigit() and is_whatsapp_text(content, field, path.rpartition("/")[2]):
+    if content[:1].isdigit() and sniffing.is_whatsapp_text(content, field, path.rpartition("/")[2]):
         return False
     try:
         content.decode()
     except UnicodeDecodeError:
         return False
-    return len(content.translate(None, _UNUSUAL)) == len(content) and not begins_like_table(content, field)
+    return len(content.translate(None, _UNUSUAL)) == len(content) and not sniffing.begins_like_table(content, field)
 
 
 def _kind_of_text(named: Format, beginning: bytes, field: str, path: str, name: str) -> Format:
     """Return the format of a file in UTF-8. Rows are not taken for text, whatever the name says."""
     if named is not TEXT and _WEB_PAGE.match(beginning):
         raise DataError(f"{path} is a web page, not {named.name}; download the file itself, by its raw link.")
-    check_form(beginning, field, path)
-    if named is JSON or begins_with_row(beginning, field):
+    sniffing.check_form(beginning, field, path)
+    if named is JSON or sniffing.begins_with_row(beginning, field):
         return JSON
-    if named is TEXT and is_whatsapp_text(beginning, field, name):
+    if named is TEXT and sniffing.is_whatsapp_text(beginning, field, name):
         return WHATSAPP
-    if named is TEXT and records.is_mailbox(beginning, name):
+    if named is TEXT and sniffing.is_mailbox(beginning, name):
         return MAILBOX
-    if named is TEXT and records.has_articles(beginning):
+    if named is TEXT and sniffing.has_articles(beginning):
         return ARTICLES
-    if named is TEXT and records.stack_exchange_table(beginning, name):
+    if named is TEXT and sniffing.stack_exchange_table(beginning, name):
         return POSTS
     if named is TEXT and _SAYS_NOTHING.fullmatch(name):
-        if begins_like_json(beginning, len(beginning) < _BEGINNING_BYTES):
+        if sniffing.begins_like_json(beginning, len(beginning) < _BEGINNING_BYTES):
             return JSON
-        return TABLE if begins_like_table(beginning, field) else TEXT
+        return TABLE if sniffing.begins_like_table(beginning, field) else TEXT
     return named
 
 
@@ -290,21 +295,23 @@ def check_pointer(beginning: bytes, place: str) -> None:
         raise DataError(f"{place} is a {kind} pointer, not the file itself; run `{fetch}` in its repository.")
 
 
-def _recognise(beginning: bytes, path: str, name: str) -> Format:
-    """Return the format by the ending of the name, or else by the first bytes. Raises BadDocumentError."""
+def _recognise(beginning: bytes, path: str, name: str, reading: Reading) -> Format:
+    """Return the format by the ending of the name, or else by the first bytes. Raises DataError."""
     named = _named(name)
     if (named is WORD or name.endswith(".doc")) and _OLD_OFFICE.match(beginning):
         raise BadDocumentError(
             f"{path} is encrypted, or in Word's old format; save a copy as .docx without a password."
         )
-    if named is None:
-        return next((each for each, mark in _MARKED if mark.match(beginning)), TEXT)
     # A failed download often leaves a web page under the file's name. A PDF may have a few bytes before its mark.
-    if named.read and named.mark and not named.mark.search(beginning[:1024]):
+    if named and named.reader and named.mark and not named.mark.search(beginning[:1024]):
         raise _error_kind(path)(
             f"{path} cannot be read as {named.name}, which its name says; check its name and the file itself."
         )
-    return named
+    found = named or next((each for each, mark in _MARKED if mark.match(beginning)), TEXT)
+    is_excerpt = found is WIKI and ".xml" not in name  # enwik8 and enwik9 are meant to be learned with their markup
+    if is_excerpt or (found in (WARC, WIKI) and reading.format == "text"):
+        return TEXT
+    return found
 
 
 def _named(name: str) -> Format | None:

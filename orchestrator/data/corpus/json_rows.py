@@ -10,11 +10,12 @@ from collections.abc import Generator, Iterator
 from contextlib import suppress
 from typing import Any, BinaryIO
 
-from orchestrator.data.corpus.conversations import Document, parsed_list, turns_in
-from orchestrator.data.corpus.encodings import as_utf8, not_utf8
+from orchestrator.data.corpus.conversations import Document, turns_in
+from orchestrator.data.corpus.encodings import not_utf8
 from orchestrator.data.corpus.field_paths import matching_names
 from orchestrator.data.corpus.reading import MAX_NESTING, MAX_ROW_BYTES, MAX_VALUES, Reading, row_too_large, too_deep
 from orchestrator.data.corpus.rows import documents_in, exporter_of, has_document, no_field
+from orchestrator.data.corpus.sniffing import LONGEST_TOKEN, may_go_on
 from orchestrator.data.corpus.splits import HELD_OUT_SPLITS
 from orchestrator.data.corpus.streams import BLOCK_BYTES
 from orchestrator.data.errors import DataError
@@ -29,12 +30,8 @@ _CHAT_LEVELS = 4
 """Telegram's export of an account has its messages in `chats.list[n]`."""
 _LONG_TEXT = 200
 """Characters of a member from which on it is likelier the text than a title."""
-_LONGEST_TOKEN = 32
-"""A number, word or escape that ends this near the end of what has been read may go on."""
 _SPACE = re.compile(r"[ \t\n\r\v\f\ufeff\x1a\x1e]*")
 """White space, including what joined files have between their rows."""
-_BEGINS_LIKE_ROWS = re.compile(rb"""\s*(\[\s*)?\{\s*["']""")
-_BEGINS_LIKE_JSON = re.compile(_BEGINS_LIKE_ROWS.pattern + rb'|\s*\[\s*"')
 _MANY_VALUES = re.compile(rf'(?:[^",\[{{]*+(?:"(?:[^"\\]++|\\.)*+"|[,\[{{])){{{MAX_VALUES}}}+', re.DOTALL)
 _CAUSES = {
     r"['\u201c\u201d]": 'it has quotes other than "',
@@ -48,12 +45,7 @@ _CAUSES = {
 _DECODER = json.JSONDecoder()
 
 
-def read_json(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
-    """Like `json_documents`, for a file in any encoding that needs no name."""
-    return json_documents(as_utf8(stream, path), field, path, Reading())
-
-
-def json_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+def read_json(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
     """Yield the document of each row of a file in UTF-8. Raises DataError with the file and the row's place."""
     are_texts: bool | None = None
     for row, place in _rows(_Scanner(stream, path), field, reading):
@@ -75,7 +67,7 @@ def has_rows_in_sequence(stream: BinaryIO, field: str, path: str) -> bool:
 
 
 def later_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
-    """Like `json_documents`, from any row on of a file that `has_rows_in_sequence`."""
+    """Like `read_json`, from any row on of a file that `has_rows_in_sequence`."""
     for row, place in _values(_Scanner(stream, path)):
         _check_nesting(row, place)
         yield from documents_in(row, field, place, reading.notes, rated_down=reading.rated_down)
@@ -116,37 +108,6 @@ def _lists_inside(scanner: _Scanner, levels: int) -> Iterator[Iterator[tuple[obj
             yield from _lists_inside(scanner, levels - 1)
         if not scanner.take(",") and scanner.next() != closing:
             raise scanner.invalid(f"',' or '{closing}' is missing" if scanner.next() else "the file ends too early")
-
-
-def begins_with_row(beginning: bytes, field: str) -> bool:
-    """Whether a file in UTF-8 begins with a row that has a document, or with several objects, one to a line."""
-    first, rest = _first_object(beginning)
-    return first is not None and (has_document(first, field) or bool(re.match(r"\s*\n\s*\{", rest)))
-
-
-def begins_like_json(beginning: bytes, is_whole: bool) -> bool:
-    """Whether a file in UTF-8 begins as JSON with objects or texts, or as dictionaries that Python has printed."""
-    if not _BEGINS_LIKE_JSON.match(beginning):
-        return False
-    text = beginning.decode("utf-8", "replace").strip()
-    try:
-        end = _DECODER.raw_decode(text)[1]
-    except json.JSONDecodeError as error:
-        printed = parsed_list(f"[{text.splitlines()[0]}]")
-        return isinstance(printed, list) or (not is_whole and _may_go_on(error))
-    except (ValueError, RecursionError):
-        return True
-    return text[end:].lstrip()[:1] in ("", "{", "[", ",")
-
-
-def _first_object(beginning: bytes) -> tuple[dict[str, Any] | None, str]:
-    """Return the object with which a file, or its array, begins, and the text after it."""
-    if found := _BEGINS_LIKE_ROWS.match(beginning):
-        text = beginning[found.end(1) if found[1] else 0 :].decode("utf-8", "replace").lstrip()
-        with suppress(ValueError, RecursionError):
-            first, end = _DECODER.raw_decode(text)
-            return first, text[end:]
-    return None, ""
 
 
 def _rows(scanner: _Scanner, field: str, reading: Reading) -> Iterator[tuple[object, str]]:
@@ -261,11 +222,6 @@ def _check_nesting(row: object, place: str) -> None:
     raise too_deep(place)
 
 
-def _may_go_on(error: json.JSONDecodeError) -> bool:
-    """Whether more text could fix the error."""
-    return error.msg.startswith("Unterminated string") or error.pos > len(error.doc) - _LONGEST_TOKEN
-
-
 class _Scanner:
     """Gives a stream to Python's JSON parser, one value at a time. Only the present value is in memory."""
 
@@ -335,18 +291,18 @@ class _Scanner:
             try:
                 text = self._text[: many.end()] if many else self._text
                 value, end = _DECODER.raw_decode(text, self._after_space(self._at + skip))
-                if self._is_over or end <= len(self._text) - _LONGEST_TOKEN:
+                if self._is_over or end <= len(self._text) - LONGEST_TOKEN:
                     return value, end
                 del value
             except json.JSONDecodeError as error:
-                if many and _may_go_on(error):
+                if many and may_go_on(error):
                     if limit < MAX_ROW_BYTES:
                         return None
                     raise DataError(
                         f"{place or self.place} begins a row of more than {MAX_VALUES // 2:,} values, which is the "
                         "limit; divide it into several rows, or remove the fields that are not needed."
                     ) from None
-                if self._is_over or not _may_go_on(error):
+                if self._is_over or not may_go_on(error):
                     raise self._explained(error, place) from None
             except ValueError as error:
                 raise self.invalid("a number has thousands of digits", place) from error
@@ -356,7 +312,7 @@ class _Scanner:
             self._text = self._text[self._at :]
             self._at = 0
             size = len(self._text) if self._text.isascii() else len(self._text.encode("utf-8", "surrogatepass"))
-            if size > limit + _LONGEST_TOKEN:
+            if size > limit + LONGEST_TOKEN:
                 return None
             # Doubling keeps the time linear, although the value is parsed from its beginning each time.
             self._read(max(BLOCK_BYTES, min(size, limit - size + BLOCK_BYTES)))

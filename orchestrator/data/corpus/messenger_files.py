@@ -3,83 +3,25 @@
 from __future__ import annotations
 
 import io
-import json
 import os
-import re
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import BinaryIO
 
-from orchestrator.data.chats.dialogues import ANSWERS_FROM, NOTICES, Message, answerers, by_topic, dialogues
-from orchestrator.data.chats.messengers import READERS, messenger_of
-from orchestrator.data.chats.whatsapp import has_messages, is_whatsapp, whatsapp_messages
+from orchestrator.data.chats.dialogues import NOTICES, Message, answerers, by_topic, dialogues
+from orchestrator.data.chats.messenger_signs import ANSWERS_FROM, messenger_of, names_person
+from orchestrator.data.chats.messengers import READERS
+from orchestrator.data.chats.whatsapp import whatsapp_messages
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.json_rows import lists_of_messages
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.rows import exported_documents
-from orchestrator.data.corpus.text import read_utf8_text, text_documents
-from orchestrator.data.errors import DataError
+from orchestrator.data.corpus.text import read_text, text_documents
+from orchestrator.data.errors import DataError, NoAnswersError
 from orchestrator.data.notes import Topic
 
-_FIRST_MESSAGE = re.compile(r'"messages"\s*:\s*\[\s*(?=\{)')
-_FIRST_ELEMENT = re.compile(r"\s*\[\s*(?=\{)")
-_TELEGRAM_ACCOUNT = re.compile(r'\s*\{\s*"about"\s*:\s*"[^"]*Telegram')
-"""The export of a whole account has its contacts first."""
-_TELEGRAM_JSON = "Telegram's export as a web page: export the chat again in the format JSON"
-_DISCORD_JSON = "an export of DiscordChatExporter that is not read: export the channel again in the format JSON"
-_CHATGPT_JSON = "ChatGPT's export as a web page: name conversations.json"
-_OTHER_FORMS = {
-    r'(?s)\s*<!DOCTYPE html>.{0,300}<title>Exported Data</title>.*class="page_wrap"': _TELEGRAM_JSON,
-    r"(?s)\s*<html>.{0,300}<title>ChatGPT Data Export</title>": _CHATGPT_JSON,
-    r"(?si)\s*<!DOCTYPE html>.*\.preamble__guild-icon|={40,}\s+Guild: |AuthorID,Author,Date,Content,": _DISCORD_JSON,
-}
 _SHOWN_NAMES = 8
-
-
-class NoAnswersError(DataError):
-    """The named person has written nothing in a file. Among other files, it is left out."""
-
-
-def names_person(field: str) -> bool:
-    """Whether a `data.field` says whose messages are the answers."""
-    return field.startswith(ANSWERS_FROM)
-
-
-def is_messenger_json(beginning: bytes, field: str) -> bool:
-    """Whether a file of JSON is the export of a messenger, and `field` names nothing else in it."""
-    if field not in ("", "text", "messages") and not names_person(field):
-        return False
-    text = beginning.decode("utf-8", "replace")
-    if _TELEGRAM_ACCOUNT.match(text):
-        return True
-    found = _FIRST_MESSAGE.search(text) or (_FIRST_ELEMENT.match(text) if names_person(field) else None)
-    if found is None or re.search(r'"text"\s*:', text[: found.start()]):
-        return False
-    with suppress(ValueError, RecursionError):
-        first, _ = json.JSONDecoder().raw_decode(text.lstrip("[ \t\r\n"))
-        if (
-            found.re is _FIRST_MESSAGE and isinstance(first, dict) and "text" in first
-        ):  # the messages are only beside it
-            return False
-    with suppress(ValueError, RecursionError):
-        return bool(messenger_of(json.JSONDecoder().raw_decode(text, found.end())[0]))
-    return False
-
-
-def is_whatsapp_text(beginning: bytes, field: str, name: str) -> bool:
-    """Whether a text is the export of WhatsApp. Less is asked of it once the user has named a person."""
-    text = beginning.decode("utf-8", "replace")
-    return has_messages(text) if names_person(field) else is_whatsapp(text, name)
-
-
-def check_form(beginning: bytes, field: str, path: str) -> None:
-    """Raise DataError for an export whose program also writes a form that can be read."""
-    if field == "text" or names_person(field):
-        for pattern, advice in _OTHER_FORMS.items():
-            if re.match(pattern.encode(), beginning):
-                raise DataError(f"{path} is {advice}, or leave it out.")
 
 
 def read_messenger_json(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
@@ -103,7 +45,7 @@ def _messages(elements: Iterable[tuple[object, str]]) -> list[Message]:
 
 def read_whatsapp(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
     """Yield the conversations of a chat, or without a person's name its plain text. Raises DataError."""
-    texts = (text.decode("utf-8", "replace") for text in read_utf8_text(stream, path, reading))
+    texts = (text.decode("utf-8", "replace") for text in read_text(stream, field, path, reading))
     messages = whatsapp_messages(line for text in texts for line in text.removesuffix("\n").split("\n"))
     if names_person(field):
         yield from _conversations([messages], field, path, reading)

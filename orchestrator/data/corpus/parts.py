@@ -12,14 +12,14 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import BinaryIO
 
+from orchestrator.data.chats.messenger_signs import names_person
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.corpus import Corpus, open_corpus
 from orchestrator.data.corpus.file_search import Listing
 from orchestrator.data.corpus.files import TextFiles, readable
 from orchestrator.data.corpus.formats import JSON, PARQUET, divisible_format
-from orchestrator.data.corpus.json_rows import later_documents
-from orchestrator.data.corpus.messenger_files import names_person
+from orchestrator.data.corpus.json_rows import has_rows_in_sequence, later_documents
 from orchestrator.data.corpus.parquet import read_parquet
 from orchestrator.data.corpus.ranged_file import PROBE_BYTES, expect
 from orchestrator.data.corpus.reading import Reading
@@ -110,6 +110,9 @@ class _FileRange(TextFiles):
         with readable(path), self._open(path) as file:
             expect(file, [] if path.lower().endswith(".parquet") else [(0, BLOCK_BYTES)])  # to recognise the format
             found = divisible_format(file, self._field, path, self._reading)
+            file.seek(0)
+            if found is JSON and not has_rows_in_sequence(file, self._field, path):
+                found = None
             if found is not None:
                 self._position = 0, file
                 self._reading.notes.add(Topic.TAKEN, found.name, path.rpartition("/")[2], int(part.index == 0))

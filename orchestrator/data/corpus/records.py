@@ -15,42 +15,17 @@ from typing import BinaryIO
 from xml.etree import ElementTree
 
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
+from orchestrator.data.corpus.sniffing import ARTICLE, ENVELOPE
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
-_ENVELOPE = re.compile(rb"From [^\n]{1,200} (Mon|Tue|Wed|Thu|Fri|Sat|Sun) \w{3} +\d+ \d\d:\d\d[^\n]{5,24}\n")
-_MAILBOX = re.compile(_ENVELOPE.pattern + rb"[\w-]+: ")
-_PATCH = re.compile(rb"From [0-9a-f]{40,64} Mon Sep 17 00:00:00 2001")
-"""`git format-patch` writes this envelope. Among source code, a patch is a text like the others."""
-_ARTICLE = re.compile(rb'<doc id="[^"\n]*" [^\n]*title="[^\n]*">\r?\n')
-_TABLE = re.compile(
-    rb'<\?xml[^>]*>\s*(?:<!--.*?-->\s*)?<(posts|comments|badges|posthistory|postlinks|tags|users|votes)>\s*<row Id="',
-    re.DOTALL,
-)
 _EMPTY = "with an empty or null text"
-
-
-def is_mailbox(beginning: bytes, name: str) -> bool:
-    """Whether a file is in the mbox format. Its name is in lower case."""
-    return bool(_MAILBOX.match(beginning)) and (name.endswith(".mbox") or not _PATCH.match(beginning))
-
-
-def has_articles(beginning: bytes) -> bool:
-    """Whether wikiextractor has written a file, without `--json`."""
-    return bool(_ARTICLE.match(beginning))
-
-
-def stack_exchange_table(beginning: bytes, name: str) -> str:
-    """Return which table of Stack Exchange's dump a file is, such as `posts`; nothing if it is none."""
-    found = _TABLE.match(beginning)
-    table = found[1].decode() if found else ""
-    return table if name.endswith(f"{table}.xml") else ""
 
 
 def read_mailbox(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[bytes]:
     """Yield the subject and the text of each message. Raises DataError."""
     name = os.path.basename(path)
-    for line, record in _records(stream, path, _ENVELOPE):
+    for line, record in _records(stream, path, ENVELOPE):
         place = f"{name}, line {line}"
         try:
             text, attachments = _message_text(record)
@@ -67,7 +42,7 @@ def read_mailbox(stream: BinaryIO, field: str, path: str, reading: Reading) -> I
 
 def read_articles(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[bytes]:
     """Yield each article that wikiextractor has written. Raises DataError."""
-    for line, record in _records(stream, path, _ARTICLE):
+    for line, record in _records(stream, path, ARTICLE):
         text = re.sub(rb"(?m)^</doc>$", b"", record.replace(b"\r\n", b"\n")).strip()
         if text:
             yield text.replace(b"&lt;", b"<").replace(b"&gt;", b">").replace(b"&amp;", b"&")

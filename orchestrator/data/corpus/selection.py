@@ -15,13 +15,10 @@ from orchestrator.data.corpus.dataset_card import CARD, MAX_BYTES, TrainFiles, t
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.side_files import PEEKED_BYTES, address_lists, is_about, side_arrays, side_files
+from orchestrator.data.corpus.sniffing import OWN, OWN_BEGINNING
 from orchestrator.data.corpus.splits import ROWS, held_out_files, is_named_held_out
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
-
-OWN = "Tessera's own"
-OWN_BEGINNING = re.compile(rb"\s*tessera1-[\w-]{40}|Tokenising .*, once on this machine|Training data: [\d,]+ \w+, \d")
-"""A ticket, which is a secret, or what a run has printed."""
 
 SHARDS_MANIFEST = "tessera-shards.json"
 SHARD_FILE = re.compile(r"shard-\d{5,}\.(tokens|receipt)|(index|repeats)-\d{5,}\.table|work-[\w-]+\.(part|receipt)")

@@ -12,21 +12,17 @@ from itertools import chain, islice
 from typing import BinaryIO
 
 from orchestrator.data.corpus.conversations import Document, has_conversation
-from orchestrator.data.corpus.encodings import as_utf8, not_utf8
+from orchestrator.data.corpus.encodings import not_utf8
 from orchestrator.data.corpus.field_paths import matching_names
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
 from orchestrator.data.corpus.rows import USUAL_FIELDS, documents_in, has_document, no_field
+from orchestrator.data.corpus.sniffing import HEADER_LINES, SEPARATORS
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
-_SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _NAMED_SEPARATOR = re.compile(r'"?sep=(\\t|[^"\r\n])"?[,;\t]*\s*', re.IGNORECASE)
 """A first line that tells Excel the separator."""
-_HEADER_LINES = 30
-"""Lines in which the header is searched."""
 _MAX_HEADER = 2**16
-_LIKE_NAMES = re.compile(rb"(?=[^,;\t|\r\n]{0,60}+[,;\t|][^ ])([^\r\n]{3,1024}+)[\r\n]")
-_COLUMN_NAME = re.compile(r"([\w.#:()-]{1,40}( [\w.#:()-]{1,20}){0,3})?")
 _FENCE = "```"
 """The fence that ends a table that was copied out of Markdown."""
 _HAS_DIGIT = re.compile(r"\d")
@@ -46,20 +42,15 @@ class _Header:
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=self.is_spaced, strict=True)
 
 
-def read_csv(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
-    """Like `table_documents`, for a file in any encoding that needs no name."""
-    return table_documents(as_utf8(stream, path), field, path, Reading())
-
-
-def table_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+def read_table(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
     """Yield the document of each row of a table in UTF-8. Raises DataError with the file and the row's line."""
     csv.field_size_limit(max(csv.field_size_limit(), 2 * MAX_ROW_BYTES))  # the default is less than a long document
     lines = _lines(stream, path)
     file = os.path.basename(path)
     head = list(islice(lines, 1))
-    while head and len(head) < _HEADER_LINES and len(head[-1]) < _MAX_HEADER and (line := next(lines, "")):
+    while head and len(head) < HEADER_LINES and len(head[-1]) < _MAX_HEADER and (line := next(lines, "")):
         head.append(line)
-    separators = ["\t", *_SEPARATORS] if ".tsv" in file.lower() else list(_SEPARATORS)
+    separators = ["\t", *SEPARATORS] if ".tsv" in file.lower() else list(SEPARATORS)
     if head and (named := _NAMED_SEPARATOR.fullmatch(head[0])):
         head[0] = "\n"
         separators = [named[1].replace("\\t", "\t")]
@@ -73,22 +64,6 @@ def table_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -
         else:
             row = dict(zip(header.names, cells, strict=False))
             yield from documents_in(row, field, f"{path}, line {line_number}", reading.notes, is_table=True)
-
-
-def begins_like_table(beginning: bytes, field: str) -> bool:
-    """Whether a file in UTF-8 begins with names of columns, one of them for text, and with rows that fit them."""
-    if not (found := _LIKE_NAMES.match(beginning)):
-        return False
-    first = found[1].decode("utf-8", "replace")
-    for separator in _SEPARATORS:
-        names = [name.strip('"') for name in first.split(separator)]
-        if len(names) < 2 or not all(map(_COLUMN_NAME.fullmatch, names)) or sum(map(bool, names)) < 2:
-            continue
-        if any(has_document(names, one) for one in (field, *USUAL_FIELDS)):
-            text = io.StringIO(beginning.decode("utf-8", "replace"), newline="")
-            rows = list(islice(filter(None, csv.reader(text, delimiter=separator)), 1, _HEADER_LINES))
-            return 2 * sum(len(cells) >= len(names) for cells in rows) > len(rows)
-    return False
 
 
 def _is_filled(line: str) -> bool:
@@ -240,7 +215,7 @@ class _Rows:
             return [self._first.rstrip("\r\n")]
         has = f"{self._place} has {len(cells)} cell{'s' * (len(cells) > 1)}, but the header has {self._named}"
         if _filled(cells[self._width :]):
-            separators = _SEPARATORS.get(self._header.separator, f"'{self._header.separator}'")
+            separators = SEPARATORS.get(self._header.separator, f"'{self._header.separator}'")
             raise DataError(f"{has}; put a text with {separators} in quotes, or name all columns.")
         if len(cells) >= self._named:
             return cells

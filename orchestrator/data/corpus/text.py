@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import BinaryIO
 
 from orchestrator.data.corpus.embedded_pictures import PICTURES, PictureFilter
-from orchestrator.data.corpus.encodings import SAMPLE_BYTES, as_utf8, is_binary, is_utf8, not_text, not_utf8
+from orchestrator.data.corpus.encodings import SAMPLE_BYTES, is_binary, is_utf8, not_text, not_utf8
 from orchestrator.data.corpus.reading import END_OF_TEXT, Reading
 from orchestrator.data.corpus.streams import blocks_of
 from orchestrator.data.notes import Topic
@@ -31,14 +31,8 @@ def with_unix_lines(stream: BinaryIO) -> Iterator[bytes]:
         yield rest.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in rest else rest
 
 
-def read_text(stream: BinaryIO, path: str, reading: Reading | None = None) -> Iterator[bytes]:
-    """Yield the documents of a text file as UTF-8 with `\\n` at line ends. Raises DataError when it is not text."""
-    reading = reading or Reading()
-    return read_utf8_text(as_utf8(stream, path, reading.encoding), path, reading)
-
-
-def read_utf8_text(stream: BinaryIO, path: str, reading: Reading) -> Iterator[bytes]:
-    """Like `read_text`, for the result of `as_utf8`."""
+def read_text(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[bytes]:
+    """Yield the documents of a text in UTF-8, with `\\n` at line ends. Raises DataError when it is not text."""
     mark = END_OF_TEXT.encode() if reading.split_at_marks else b""
     line = 1
     before = b""

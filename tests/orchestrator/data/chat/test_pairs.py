@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orchestrator.data.corpus.pairs import PAIR_FIELD, pair_in
-from orchestrator.data.corpus.tables import read_csv
+from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.tables import read_table
 from orchestrator.data.errors import DataError
 from tests.orchestrator.data.chat.test_inputs import answer, user
 
@@ -23,7 +24,7 @@ TEXTS = st.text("ab é'\"\\\n,#.[]{}", min_size=1, max_size=8).map(lambda text: 
 def from_table(row, field=PAIR_FIELD):
     table = io.StringIO()
     csv.writer(table, lineterminator="\n").writerows([row, row.values()])
-    return list(read_csv(io.BytesIO(table.getvalue().encode()), field, "rows.csv"))
+    return list(read_table(io.BytesIO(table.getvalue().encode()), field, "rows.csv", Reading()))
 
 
 def as_numpy_prints(turns):

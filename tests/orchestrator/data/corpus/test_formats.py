@@ -5,11 +5,14 @@ from __future__ import annotations
 import bz2
 import csv
 import gzip
+import inspect
 import io
 import json
 import lzma
+import pkgutil
 import random
 import re
+import subprocess
 import sys
 import tarfile
 import zipfile
@@ -21,8 +24,9 @@ from typing import Any
 import pytest
 
 from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus import formats
 from orchestrator.data.corpus.corpus import open_corpus
-from orchestrator.data.corpus.formats import ARCHIVE, FORMATS
+from orchestrator.data.corpus.formats import ARCHIVE, FORMATS, Format
 from orchestrator.data.corpus.unpacking import DECOMPRESSORS
 from orchestrator.data.errors import DataError
 
@@ -268,4 +272,26 @@ def test_every_format_says_how_it_is_read_or_what_to_do() -> None:
     endings = [ending for format in FORMATS for ending in format.endings]
     assert len(endings) == len(set(endings))
     for format in FORMATS:
-        assert sum(map(bool, (format.read, format.advice))) == 1, format.name
+        assert sum(map(bool, (format.reader, format.advice))) == 1, format.name
+
+
+def test_every_reader_of_the_table_exists_and_takes_the_same_arguments() -> None:
+    readers = [format.reader for format in vars(formats).values() if isinstance(format, Format) and format.reader]
+    assert len(readers) > 10
+    for reader in readers:
+        parameters = list(inspect.signature(pkgutil.resolve_name(reader)).parameters)
+        assert parameters[:4] == ["stream", "field", "path", "reading"], reader
+
+
+@pytest.mark.slow
+def test_plain_text_loads_no_other_reader(tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text("Roses are red.\r\n")
+    program = (
+        "import sys; from orchestrator.data.config import DataConfig; import orchestrator.data.samples.source; "
+        "from orchestrator.data.corpus.corpus import open_corpus; "
+        "assert list(open_corpus(DataConfig(sys.argv[1]))); print(*sys.modules)"
+    )
+    loaded = subprocess.check_output([sys.executable, "-c", program, str(tmp_path)], text=True).split()
+    readers = {format.reader.partition(":")[0] for format in vars(formats).values() if isinstance(format, Format)}
+    assert readers & set(loaded) == {formats.__name__, formats.TEXT.reader.partition(":")[0]}
+    assert not [name for name in loaded if name.endswith((".pdf", ".chatgpt", ".whatsapp", ".dialogues"))]

@@ -190,7 +190,7 @@ def test_json_is_the_same_wherever_a_block_ends(texts, block, escaped):
         patch.setattr(json_rows, "_SMALL_OBJECT", 1000)
         for value in (rows, {"version": 12345.678, "data": rows}):
             stream = io.BytesIO(json.dumps(value, ensure_ascii=escaped, indent=1).encode())
-            assert list(json_rows.read_json(stream, "text", "a")) == [f"_{text}".encode() for text in texts]
+            assert list(json_rows.read_json(stream, "text", "a", Reading())) == [f"_{text}".encode() for text in texts]
 
 
 @pytest.mark.parametrize(

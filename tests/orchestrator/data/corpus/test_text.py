@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import content_hash, open_corpus
+from orchestrator.data.corpus.encodings import as_utf8
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.streams import BLOCK_BYTES
 from orchestrator.data.corpus.text import MAX_DOCUMENT_BYTES, read_text, text_documents
 from orchestrator.data.errors import DataError
@@ -39,13 +41,13 @@ def test_a_line_longer_than_a_document_is_split_between_characters(tmp_path: Pat
 def test_encoding_and_line_ends_do_not_change_the_documents(text: str, encoding: str, newline: str) -> None:
     text = text.removeprefix("\ufeff")
     file = io.BytesIO(text.replace("\n", newline).encode(encoding))
-    assert b"".join(read_text(file, "x")).decode() == text
+    assert b"".join(read_text(as_utf8(file), "text", "x", Reading())).decode() == text
 
 
 @pytest.mark.parametrize("before", range(BLOCK_BYTES - 3, BLOCK_BYTES + 1))
 def test_a_line_end_across_two_blocks_is_one(before: int) -> None:
     file = io.BytesIO(b"x" * before + b"\r\n\r\n\n\ry")
-    assert b"".join(read_text(file, "x")) == b"x" * before + b"\n\n\n\ny"
+    assert b"".join(read_text(as_utf8(file), "text", "x", Reading())) == b"x" * before + b"\n\n\n\ny"
 
 
 @pytest.mark.parametrize("stray", [b"\xff", b"\xe4 \xf6 \xfc", b"\0", b"\x1b[31mred\x1b[0m", b"N\x08NA\x08A"])

@@ -1,0 +1,94 @@
+"""Recognises the exports of messengers without reading them: by a message of JSON, or by WhatsApp's time stamps.
+
+Android    2/1/26, 10:00 - Mira: Hello
+iPhone     [01.02.26, 10:00:07] Mira: Hello
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+ANSWERS_FROM = "from:"
+"""The prefix of a `data.field` that names the person, or several with commas between them."""
+_DIRECTION_MARKS = re.compile("[\u200e\u200f\u202a-\u202e\u2066-\u2069]")
+NOTICE_MARK = "\u200e"
+"""An iPhone writes it before every notice and placeholder, in all languages."""
+_NAME = r"[^\W\d_][^\d\s\[\]:<>()/,–-]{0,13}"
+"""Of a month or a weekday, with the dots and vowel signs that it may have."""
+_DATE = (
+    r"(?P<date>\d{1,4}(?:[./-] ?\d{1,2}[./-] ?|[年년] ?\d{1,2}[月월] ?"
+    rf"|\.?[ /-]{_NAME}(?: {_NAME}){{0,2}}(?: \d\d?,|,)?[ /-])\d{{1,4}}|{_NAME} \d\d?,? \d{{4}})"
+    rf"(?:[日일.]? ?[(（]{_NAME}[)）])?"
+)
+_WORD = r"[^\d\[\]:<>()–-]{0,18}?"
+"""What a language has around its numbers, such as `klo`, `г.,` or a word for the time of day."""
+_TIME = rf"(?P<hour>\d\d?)(?:[:.]|\s?h\s?)(?P<minute>\d\d)(?P<second>(?:[:.]|\smin\s)\d\d)?(?P<after>{_WORD})"
+_DATE_FIRST = rf"(?P<weekday>{_NAME},? )??{_DATE}(?=\D)(?P<before>{_WORD}){_TIME}"
+_TIME_FIRST = rf"(?P<before>[^\W\d_]{{0,2}}\s?){_TIME}\s{_DATE}\.?"
+_STAMPS = (
+    re.compile(rf"{_DATE_FIRST}\s[-–]\s"),
+    re.compile(rf"\[{_DATE_FIRST}\]\s"),
+    re.compile(rf"{_TIME_FIRST}\s[-–]\s"),
+    re.compile(rf"\[{_TIME_FIRST}\]\s"),
+)
+SENDER = re.compile(r'([^:"“”„«»]{1,60}):(?: |$)')
+_NAMED_SO = re.compile(r"whatsapp|^_chat\b", re.IGNORECASE)
+_LIKE_A_LOG = re.compile(r"[A-Z]+|\S*[._\[]\S*|(?i:info|debug|warn(ing)?|error|note)")
+_EXAMINED_LINES = 200
+
+
+def names_person(field: str) -> bool:
+    """Whether a `data.field` says whose messages are the answers."""
+    return field.startswith(ANSWERS_FROM)
+
+
+def messenger_of(message: object) -> str:
+    """Return the name of the program whose export has such messages, or nothing."""
+    if not isinstance(message, Mapping):
+        return ""
+    if "role" in message or ("from" in message and ("value" in message or "content" in message)):  # a turn
+        return ""
+    if "text" in message and not message.keys().isdisjoint(("from", "actor", "date_unixtime")):
+        return "Telegram"
+    if "content" in message and isinstance(author := message.get("author"), Mapping) and "role" not in author:
+        return "Discord"
+    return "Messenger" if "sender_name" in message or "senderName" in message else ""
+
+
+def without_direction_marks(text: str) -> str:
+    """Return a text without the invisible characters that messengers put around names and numbers."""
+    return text if text.isascii() else _DIRECTION_MARKS.sub("", text)
+
+
+def stamp_of(line: str) -> re.Match[str] | None:
+    """Return the date and time with which a line of WhatsApp begins; None if it continues a message."""
+    plain = without_direction_marks(line[:120])
+    return next((found for pattern in _STAMPS if (found := pattern.match(plain))), None)
+
+
+def begins_with_stamp(text: str) -> bool:
+    """Whether a text begins with the time of a message."""
+    return stamp_of(text.lstrip()) is not None
+
+
+def has_messages(beginning: str) -> bool:
+    """Whether any line of a text is like a message."""
+    stamps = filter(None, map(stamp_of, beginning.splitlines()[:_EXAMINED_LINES]))
+    return any(SENDER.match(one.string, one.end()) for one in stamps)
+
+
+def is_whatsapp(beginning: str, name: str) -> bool:
+    """Whether a file is surely an export, and not a log or a diary, whose lines begin with a time as well."""
+    if not begins_with_stamp(beginning):
+        return False
+    stamps = list(filter(None, map(stamp_of, beginning.splitlines()[:_EXAMINED_LINES])))
+    said = [(found[1], one.string[found.end() :]) for one in stamps if (found := SENDER.match(one.string, one.end()))]
+    if not said:
+        return False
+    if _NAMED_SO.search(name) or f": {NOTICE_MARK}" in beginning or any(text == "<Media omitted>" for _, text in said):
+        return True
+    senders = {sender for sender, _ in said}
+    is_exact = all(", " in one[0] and bool(one["second"]) == one[0].startswith("[") for one in stamps)
+    is_talk = 1 < len(senders) < len(said) and 2 * len(said) > len(stamps)
+    return is_exact and is_talk and not any(map(_LIKE_A_LOG.fullmatch, senders))
