@@ -1,4 +1,8 @@
-"""Reads rows of JSON in bounded memory: one after the other, in an array, or in a list inside one object."""
+"""Reads rows of JSON in bounded memory: one after the other, in an array, or in a list inside one object.
+
+Python's `json` parses every value, and `_Scanner` only feeds it. `ijson` cannot take its place: it refuses the `NaN` of
+an empty cell in pandas, and its fast parser makes another character of half an emoji, as in a tweet that was cut off.
+"""
 
 from __future__ import annotations
 
@@ -215,7 +219,7 @@ def _holds_rows(name: str, first: object, field: str) -> bool:
 def _check_nesting(row: object, place: str) -> None:
     level = [row]
     for _ in range(MAX_NESTING + 1):
-        inside = [one.values() if isinstance(one, dict) else one for one in level if isinstance(one, dict | list)]
+        inside = [item.values() if isinstance(item, dict) else item for item in level if isinstance(item, dict | list)]
         if not inside:
             return
         level = [value for values in inside for value in values if type(value) in (dict, list)]

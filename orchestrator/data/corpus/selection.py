@@ -1,6 +1,8 @@
 """Decides which files of a folder or pattern are no corpus. A file that `data.source` names itself is always read.
 
-Only names, content and `data.validation` decide, so all machines select the same files.
+Only names, content and `data.validation` decide, so all machines select the same files. That rules out the
+optional package `datasets`, whose choice may change with its version, and which takes Dolma's attributes and lists of
+addresses for documents.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Reads tables of text as spreadsheets export them and people type them. A row is read whole or refused."""
+"""Reads tables of text as spreadsheets export them and people type them. A row is read whole or refused.
+
+The separator is the one with which a line names the column of `data.field`, and that line is the header.
+`csv.Sniffer` goes by the cells instead, which misleads it in prose: it takes apostrophes for quotes and commas for
+separators, and finds nothing below a title or in a single column.
+"""
 
 from __future__ import annotations
 

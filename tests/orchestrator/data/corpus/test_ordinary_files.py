@@ -68,6 +68,16 @@ def test_a_table_is_read_however_it_was_saved(read, table):
     assert read("a.csv", table.replace("\n", "\r\n").encode("utf-16-be"), encoding="utf-16-be") == TWO
 
 
+def test_prose_does_not_decide_the_separator_or_the_quote(read):
+    assert read("a.csv", "id,text\n1,'Tis the dogs'\n2,'Twas ours'\n") == ["'Tis the dogs'", "'Twas ours'"]
+    assert read("a.csv", "id\ttext\n1\tHe said, 'no', twice\n2\tb\n") == ["He said, 'no', twice", "b"]
+
+
+def test_an_array_may_have_what_python_writes_beyond_the_standard(read):
+    rows = [{"text": "cut \ud83d\u2026", "stars": float("nan")}, {"text": "\ude00 on", "id": 2**70}]
+    assert read("a.json", json.dumps(rows)) == ["cut ?\u2026", "? on"]
+
+
 def test_quotes_and_line_breaks_in_cells_are_text(read):
     assert read("a.tsv", 'id\ttext\n1\t"No" she said\n2\t5" wide\n') == ['"No" she said', '5" wide']
     assert read("a.csv", 'text\r\n"a\r\nb"\r\n') == ["a\nb"]
