@@ -21,7 +21,7 @@ def _ids(folders: tuple[str, ...]) -> frozenset[CheckpointId]:
 
 
 @dataclass(frozen=True)
-class CheckpointConfig:
+class CheckpointSettings:
     """Where a run writes checkpoints, which ones it keeps, and from which one it resumes."""
 
     url: str = ""
@@ -44,14 +44,6 @@ class CheckpointConfig:
     """Timeline of that checkpoint. Empty: the latest one that has it."""
     skip_steps: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("steps")] = 0
     """After resuming, leave out the samples of this many steps, for example after a divergence."""
-    first_sample: Annotated[int, Interval(ge=0, le=10**18)] = 0
-    """Number of the first training sample that this run takes from its corpus. The launcher sets it."""
-    first_timeline: Annotated[int, Interval(ge=0, le=MAX_TIMELINE)] = 0
-    """Timeline that this run begins with, above all others in its checkpoint folder. The launcher sets it."""
-    is_own_folder: bool = False
-    """Whether `url` is the folder that the run has chosen for itself. The launcher sets it."""
-    held_out: str = ""
-    """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
     trustees: list[str] = field(default_factory=list)
     """Seal the checkpoints for these trustees: public keys from `tessera trustee key`, or names of keys that this
     machine makes and keeps; `owner` is yours. Empty: a club's first members, a resumed run's trustees, or the
@@ -62,92 +54,6 @@ class CheckpointConfig:
     trustee_timeout_s: Annotated[float, Interval(ge=1, le=3000), Unit("seconds")] = 600.0
     """How long a participant waits for the trustees. Then a resume fails; a rollback warns, and asks again. A club
     keeps waiting."""
-    owner: str = ""
-    """Public key by which trustees know the owner of a sealed run. The launcher sets it."""
-    training: str = ""
-    """Id of the first sealed run of this model, under which trustees count shares. The launcher sets it."""
-    resume_manifest: str = ""
-    """Hash of the manifest that a sealed run resumes from. The launcher sets it."""
-    keepers: Annotated[int, Interval(ge=0, le=64)] = 0
-    """Number of people who keep each stage of a checkpoint on their own disks. `url` and `resume` then name a folder of
-    each machine. 0: all participants share one store. `tessera host` sets it."""
-    resumed_best: str = ""
-    """The best step of the training before the resumed checkpoint, as JSON. The launcher sets it."""
-    pinned: list[str] = field(default_factory=list)
-    """The folders of checkpoints that are never deleted. A club pins the last one of each version."""
-    admission: Literal["host", "trustees"] = "host"
-    """Who decides in a club that a machine gets trained weights. `trustees`: at least as many of them as open a
-    checkpoint, so the host cannot collect stages under false names. `host`: her ticket is enough, as in any other run.
-    The club's charter sets it, and `tessera trustee rule` changes that."""
-    admitted: list[str] = field(default_factory=list)
-    """The machines that the club's charter admits: a code, a first layer, and one past the last. The host sets it."""
-    club: str = ""
-    """The hash of the club's first charter, which approvals name. The host sets it."""
-    resumed_changes: str = ""
-    """What `tessera set` has changed before the resumed checkpoint, as JSON. The launcher sets it."""
-    resumed_losses: list[float] = field(default_factory=list, hash=False)
-    """The losses of the last steps before the resumed checkpoint, by which spikes are found. The launcher sets it."""
-    resumed_skips: list[int] = field(default_factory=list, hash=False)
-    """The step and then the samples of each skip that labs have made with earlier cuts. The launcher sets it."""
-    continued: list[str] = field(default_factory=list, hash=False)
-    """The earlier runs of this training in `url`, as `RUN@FOLDER`. `keep_last` also covers their checkpoints up to that
-    one. The launcher sets it."""
-    spared: list[str] = field(default_factory=list, hash=False)
-    """The folders of earlier checkpoints that `keep_last` does not cover, such as a former best one. The launcher
-    sets it."""
-    earlier_owners: list[str] = field(default_factory=list, hash=False)
-    """The hosts of earlier cuts of this training: a fingerprint, `:`, and the next host's first timeline. A club's log
-    sets it."""
-    copies: str = ""
-    """Name under which the nodes of a Ray cluster keep the checkpoints until they are in `url`, so that no folder has
-    to be shared. The launcher sets it."""
-    applied_choice: str = ""
-    """How the run's command goes back or skips. A repeated command finds it in the newest checkpoint, and does not do
-    that again. The launcher sets it."""
-    named: list[str] = field(default_factory=list, hash=False)
-    """The settings that a command with `resume` has named. The others change with each checkpoint that it finds."""
-    keeps_data: bool = False
-    """Whether the data's files were taken from the resumed checkpoint's settings, and so must be the same."""
-    has_former_defaults: bool = False
-    """Whether the training's command was first given to a release up to 0.12.0, whose defaults it keeps."""
-    is_restart: bool = False
-    """Whether the run's driver has started it again on other nodes, so that its report goes on."""
-
-    def may_delete(self, manifest: Manifest, run: str) -> bool:
-        """Whether the rules of retention of the run with this id apply to a checkpoint in its store."""
-        if manifest.id.folder in self.spared:
-            return False
-        places = (entry.rpartition("@") for entry in self.continued)
-        lasts = (CheckpointId.parse(folder) for name, _, folder in places if name == manifest.run)
-        return manifest.run == run or any(last is not None and manifest.id <= last for last in lasts)
-
-    @property
-    def pinned_ids(self) -> set[CheckpointId]:
-        """The checkpoints that `pinned` names."""
-        return set(_ids(tuple(self.pinned)))
-
-    @property
-    def best_before(self) -> BestStep | None:
-        """The content of `resumed_best`, or None if it names no step."""
-        try:
-            return BestStep.from_json(json.loads(self.resumed_best)) if self.resumed_best else None
-        except (ValueError, RecursionError):
-            return None
-
-    @property
-    def skips_before(self) -> list[tuple[int, int]]:
-        """The content of `resumed_skips`, as pairs of a step and a number of samples."""
-        return list(zip(self.resumed_skips[::2], self.resumed_skips[1::2], strict=False))
-
-    @property
-    def is_of_club(self) -> bool:
-        """Whether these are the checkpoints of a club."""
-        return bool(self.keepers or self.club)
-
-    @property
-    def is_on_nodes(self) -> bool:
-        """Whether `url` is a participant's own folder on a Ray node, from which the driver's folder is filled."""
-        return bool(self.keepers and self.copies)
 
     @property
     def is_sealed(self) -> bool:
@@ -170,3 +76,124 @@ class CheckpointConfig:
     def first_commit(self) -> int:
         """The commit that the run starts from: that of the resumed checkpoint, or 0. Guests know it, too."""
         return self.resume_commit or 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class StartingPoint:
+    """Where a run begins. The driver reads this from a checkpoint, which others may not be able to open."""
+
+    first_sample: Annotated[int, Interval(ge=0, le=10**18)] = 0
+    """The number of the first training sample that this run takes from its corpus."""
+    first_timeline: Annotated[int, Interval(ge=0, le=MAX_TIMELINE)] = 0
+    """The timeline that this run begins with, above all others in its checkpoint folder."""
+    held_out: str = ""
+    """The ranges of tokens that stay held out after a resume with a corpus that has changed."""
+    resume_manifest: str = ""
+    """The hash of the manifest that a sealed run resumes from."""
+    resumed_best: str = ""
+    """The best step before the resumed checkpoint, as JSON."""
+    resumed_changes: str = ""
+    """What `tessera set` has changed before the resumed checkpoint, as JSON."""
+    resumed_losses: list[float] = field(default_factory=list, hash=False)
+    """The losses of the last steps before the resumed checkpoint, by which spikes are found."""
+    resumed_skips: list[int] = field(default_factory=list, hash=False)
+    """The step and then the samples of each skip that labs have made with earlier cuts."""
+    is_restart: bool = False
+    """Whether the run's driver has started it again on other nodes, so that its report goes on."""
+
+    @property
+    def best_before(self) -> BestStep | None:
+        """The content of `resumed_best`, or None if it names no step."""
+        try:
+            return BestStep.from_json(json.loads(self.resumed_best)) if self.resumed_best else None
+        except (ValueError, RecursionError):
+            return None
+
+    @property
+    def skips_before(self) -> list[tuple[int, int]]:
+        """The content of `resumed_skips`, as pairs of a step and a number of samples."""
+        return list(zip(self.resumed_skips[::2], self.resumed_skips[1::2], strict=False))
+
+
+@dataclass(frozen=True, kw_only=True)
+class CommandFacts:
+    """What the run's command has asked for, so that the same command can be repeated after an interruption."""
+
+    named: list[str] = field(default_factory=list, hash=False)
+    """The settings that a command with `resume` has named. The others change with each checkpoint that it finds."""
+    keeps_data: bool = False
+    """Whether the data's files were taken from the resumed checkpoint's settings, and so must be the same."""
+    applied_choice: str = ""
+    """How the command goes back or skips. A repeated one finds this in the newest checkpoint, and does not do so
+    again."""
+    has_former_defaults: bool = False
+    """Whether the command was first given to a release up to 0.12.0, whose defaults it keeps."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoreFacts:
+    """Who holds the checkpoints, and which ones this run may delete. A store can have those of several runs."""
+
+    is_own_folder: bool = False
+    """Whether `url` is the folder that the run has chosen for itself."""
+    keepers: Annotated[int, Interval(ge=0, le=64)] = 0
+    """The number of members who keep each stage of a checkpoint on their own disks. `url` and `resume` then name a
+    folder of each machine. With 0, all participants share one store."""
+    copies: str = ""
+    """The name under which the nodes of a Ray cluster keep the checkpoints until they are in `url`, so that no folder
+    has to be shared."""
+    continued: list[str] = field(default_factory=list, hash=False)
+    """The earlier runs of this training in `url`, as `RUN@FOLDER`. `keep_last` also covers their checkpoints up to that
+    one."""
+    spared: list[str] = field(default_factory=list, hash=False)
+    """The folders of earlier checkpoints that `keep_last` does not cover, such as a former best one."""
+    pinned: list[str] = field(default_factory=list)
+    """The folders of checkpoints that are never deleted. A club pins the last one of each version."""
+
+    def may_delete(self, manifest: Manifest, run: str) -> bool:
+        """Whether the rules of retention of the run with this id apply to a checkpoint in its store."""
+        if manifest.id.folder in self.spared:
+            return False
+        places = (entry.rpartition("@") for entry in self.continued)
+        lasts = (CheckpointId.parse(folder) for name, _, folder in places if name == manifest.run)
+        return manifest.run == run or any(last is not None and manifest.id <= last for last in lasts)
+
+    @property
+    def pinned_ids(self) -> set[CheckpointId]:
+        """The checkpoints that `pinned` names."""
+        return set(_ids(tuple(self.pinned)))
+
+    @property
+    def is_on_nodes(self) -> bool:
+        """Whether `url` is a participant's own folder on a Ray node, from which the driver's folder is filled."""
+        return bool(self.keepers and self.copies)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SealFacts:
+    """By what trustees know a sealed run, and whom they give its keys. All of it is signed with the shared settings."""
+
+    owner: str = ""
+    """The public key of the run's owner."""
+    training: str = ""
+    """The id of the first sealed run of this model, under which trustees count shares."""
+    club: str = ""
+    """The hash of a club's first charter, which approvals name."""
+    admission: Literal["host", "trustees"] = "host"
+    """Who decides in a club that a machine gets trained weights, by its charter. With `trustees`, at least as many of
+    them as open a checkpoint, so the host cannot collect stages under false names. With `host`, her ticket is enough,
+    as in any other run."""
+    admitted: list[str] = field(default_factory=list)
+    """The machines that the club's charter admits: a code, a first layer, and one past the last."""
+    earlier_owners: list[str] = field(default_factory=list, hash=False)
+    """The hosts of earlier cuts of this training: a fingerprint, `:`, and the next host's first timeline."""
+
+
+@dataclass(frozen=True)
+class CheckpointConfig(SealFacts, StoreFacts, CommandFacts, StartingPoint, CheckpointSettings):
+    """The checkpoints of a run: their settings, and what the driver has found in the store and agreed with trustees."""
+
+    @property
+    def is_of_club(self) -> bool:
+        """Whether these are the checkpoints of a club."""
+        return bool(self.keepers or self.club)

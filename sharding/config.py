@@ -21,7 +21,7 @@ PresetName = Literal["tiny-1.5m", "small-6m", "10m", "50m", "125m", "350m", "1b"
 
 
 @dataclass(frozen=True)
-class ModelConfig:
+class ModelSettings:
     """A Llama-family decoder. Values not given come from the preset, or from the pretrained model."""
 
     preset: PresetName = "tiny-1.5m"
@@ -50,8 +50,6 @@ class ModelConfig:
     that transformers knows. It decides the sizes, and is the default of `data.tokenizer`. Empty: random values."""
     revision: str = ""
     """Branch, tag or commit of `pretrained` on the Hub. Empty: `main`. The launcher replaces it by the commit."""
-    pretrained_hash: str = ""
-    """Hashes of the files with the weights of `pretrained`, set by the launcher. Other files are refused."""
     lora_rank: Annotated[int, Interval(ge=0, le=4096)] = 0
     """Freeze the pretrained weights, and train LoRA adapters of this rank. 0: train all weights."""
     lora_alpha: Annotated[float, Interval(gt=0, le=100_000)] = 8.0
@@ -90,66 +88,58 @@ class ModelConfig:
     """Name of a custom decoder block, installed or registered. Empty: that of `family`."""
     block_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of its class."""
-    block_hash: str = ""
-    """Hash of its source. No machine runs another."""
-    block_sizes: list[Annotated[int, Interval(ge=1, le=10**12)]] = field(default_factory=list, hash=False)
-    """Values of each of its parameters."""
-    block_flops: Annotated[int, Interval(ge=0, le=10**15)] = 0
-    """The FLOPs of its forward pass, for one token."""
-    block_activations: Annotated[int, Interval(ge=0, le=10**12)] = 0
-    """Bytes that it keeps of a token for the backward pass, in fp32."""
     frozen: FrozenType = "model"
     """How LoRA's frozen weights are held. `model`: in the type that a shard computes with. `bf16` takes 2 bytes a
     parameter, `int8` 1.06, `int6` 0.81, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not
     quantised. `published` keeps the format of a model in FP8, MXFP4 or compressed-tensors, and is the default for
     one."""
-    published_4bit: Literal["", "nf4", "fp4"] = ""
-    """From `pretrained`: its matrices are published in this format of bitsandbytes, and are used as they are."""
     lora_dropout: Annotated[float, Interval(ge=0, le=0.9)] = 0.0
     """Dropout probability of an adapter's inputs, as in peft."""
     trained_tokens: list[Annotated[int, Interval(ge=0, le=10_000_000)]] = field(default_factory=list, hash=False)
     """With LoRA: the ids of tokens whose rows of the embedding and the head are trained, too. A new run adds the
     special tokens that the data teach and the model has never learned."""
-    added_tokens: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
-    """The last ids of `vocab_size`, which the tokenizer has and the model's files have no rows for. The launcher sets
-    it."""
     adapter: str = ""
     """Continue this LoRA adapter of peft: a folder, or a name on the Hub. It decides the rank, the scale and the
     targets. An adapter in `pretrained` sets it, and names its base model itself. Each machine needs it, unless the run
     resumes."""
-    adapter_hash: str = ""
-    """Hash of its weights, set by the launcher. Another adapter is refused."""
     implementation: Literal["auto", "transformers"] = "auto"
     """What computes a pretrained model. `auto`: Tessera's built-in decoder if it has the architecture, and else the
     modules of transformers. `transformers`: always those."""
-    architecture: str = field(default="", repr=False)
-    """The description of a model that is computed with transformers' modules; see `sharding.architecture`."""
-    layer_costs: list[Annotated[int, Interval(ge=0, le=10**15)]] = field(default_factory=list, hash=False)
-    """The `LayerCosts` of its kinds of layers, one after the other."""
-    transformers_version: str = ""
-    """The version of transformers that all machines of such a run must have, without its last number."""
-    published_format: Literal["", "fp8", "mxfp4", "int4", "int8"] = ""
-    """From `pretrained`: its matrices are published as codes of this kind, with scales."""
-    published_bytes: Annotated[float, Interval(ge=0, le=4)] = 0.0
-    """From `pretrained`: the bytes that a parameter of such a matrix takes with `frozen=published`."""
     mask_documents: bool = False
     """In training and validation, a token of plain text attends only to its own document, which begins at the last
     end-of-text token. It needs the built-in decoder and `next-token`. For conversations, see `data.packing`."""
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """The token id at which `mask_documents` divides a text. It also ends what the model writes. -1: the token in
     which the documents end, which usually is the tokenizer's end-of-text token."""
-    codec_ends: str = ""
-    """The sender and the receiver of a custom codec, which are layers of the model, as JSON."""
 
     @property
-    def ends(self) -> CodecEnds | None:
-        """What `codec_ends` describes, if anything. Raises ValueError if it is damaged."""
-        return parse_codec_ends(str(self.codec_ends)) if self.codec_ends else None
+    def head_size(self) -> int:
+        """Size of an attention head, H."""
+        return self.head_dim or self.hidden_size // self.num_heads
 
-    @property
-    def has_custom_layers(self) -> bool:
-        """Whether only a user's code computes the model, which can then be neither exported nor served."""
-        return bool(self.block or self.codec_ends)
+
+@dataclass(frozen=True, kw_only=True)
+class PretrainedFacts:
+    """What the driver reads from a pretrained model's files, so that other machines can plan and check without them."""
+
+    pretrained_hash: str = ""
+    """The hashes of the files with the weights of `pretrained`. Other files are refused."""
+    adapter_hash: str = ""
+    """The hash of the weights of `adapter`. Another adapter is refused."""
+    added_tokens: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
+    """The number of ids at the end of `vocab_size` that the tokenizer has, and the model's files have no rows for."""
+    published_4bit: Literal["", "nf4", "fp4"] = ""
+    """The format of bitsandbytes in which the matrices are published. They are used as they are."""
+    published_format: Literal["", "fp8", "mxfp4", "int4", "int8"] = ""
+    """The kind of codes, with scales, in which the matrices are published."""
+    published_bytes: Annotated[float, Interval(ge=0, le=4)] = 0.0
+    """The bytes that a parameter of such a matrix takes with `frozen=published`."""
+    architecture: str = field(default="", repr=False)
+    """The description of a model that is computed with transformers' modules; see `sharding.architecture`."""
+    layer_costs: list[Annotated[int, Interval(ge=0, le=10**15)]] = field(default_factory=list, hash=False)
+    """The `LayerCosts` of such a model's kinds of layers, one after the other."""
+    transformers_version: str = ""
+    """The version of transformers that all machines of such a run must have, without its last number."""
 
     @property
     def generic(self) -> Architecture | None:
@@ -157,21 +147,9 @@ class ModelConfig:
         return parse_architecture(str(self.architecture)) if self.architecture else None
 
     @property
-    def boundary_width(self) -> int:
-        """The values of a token that travel between stages. A few architectures have several residual streams."""
-        if self.ends is not None:
-            return self.ends.width
-        return self.generic.width if self.generic else self.hidden_size
-
-    @property
     def length_switch(self) -> LengthSwitch | None:
         """Where the model's positions begin to depend on the length of a text, if they do."""
         return length_switch(self.generic.config) if self.generic else None
-
-    @property
-    def can_pack(self) -> bool:
-        """Whether the layers can keep several texts in one row apart."""
-        return self.generic.can_pack if self.generic else not self.block
 
     def measured(self, layers: range) -> list[LayerCosts]:
         """Return the costs of these layers if they were measured, which is so for transformers' modules."""
@@ -181,15 +159,53 @@ class ModelConfig:
             LayerCosts(*self.layer_costs[size * one : size * (one + 1)]) for one in kinds[layers.start : layers.stop]
         ]
 
+
+@dataclass(frozen=True, kw_only=True)
+class CustomLayerFacts:
+    """What the driver measures of a user's layers, for the processes that never import that code."""
+
+    block_hash: str = ""
+    """The hash of the custom block's source. No machine runs another."""
+    block_sizes: list[Annotated[int, Interval(ge=1, le=10**12)]] = field(default_factory=list, hash=False)
+    """The number of values in each of the block's parameters."""
+    block_flops: Annotated[int, Interval(ge=0, le=10**15)] = 0
+    """The FLOPs of the block's forward pass, for one token."""
+    block_activations: Annotated[int, Interval(ge=0, le=10**12)] = 0
+    """The bytes that the block keeps of a token for the backward pass, in fp32."""
+    codec_ends: str = ""
+    """The sender and the receiver of a custom codec, which are layers of the model, as JSON."""
+
+    @property
+    def ends(self) -> CodecEnds | None:
+        """What `codec_ends` describes, if anything. Raises ValueError if it is damaged."""
+        return parse_codec_ends(str(self.codec_ends)) if self.codec_ends else None
+
+
+@dataclass(frozen=True)
+class ModelConfig(CustomLayerFacts, PretrainedFacts, ModelSettings):
+    """The model of a run: its settings, and what the driver has found out about its files and its custom layers."""
+
+    @property
+    def has_custom_layers(self) -> bool:
+        """Whether only a user's code computes the model, which can then be neither exported nor served."""
+        return bool(self.block or self.codec_ends)
+
+    @property
+    def boundary_width(self) -> int:
+        """The values of a token that travel between stages. A few architectures have several residual streams."""
+        if self.ends is not None:
+            return self.ends.width
+        return self.generic.width if self.generic else self.hidden_size
+
+    @property
+    def can_pack(self) -> bool:
+        """Whether the layers can keep several texts in one row apart."""
+        return self.generic.can_pack if self.generic else not self.block
+
     @property
     def is_pretrained(self) -> bool:
         """Whether the run starts from a pretrained model. A machine that does not have it knows only its hash."""
         return bool(self.pretrained or self.pretrained_hash)
-
-    @property
-    def head_size(self) -> int:
-        """Size of an attention head, H."""
-        return self.head_dim or self.hidden_size // self.num_heads
 
 
 NO_OWN_BLOCK: dict[str, Any] = {name: one for name, one in vars(ModelConfig()).items() if name.startswith("block")}
@@ -197,7 +213,7 @@ NO_OWN_BLOCK: dict[str, Any] = {name: one for name, one in vars(ModelConfig()).i
 
 
 @dataclass(frozen=True)
-class OptimizerConfig:
+class OptimizerSettings:
     """The optimizer and its learning rate schedule."""
 
     name: str = "adamw"
@@ -240,6 +256,12 @@ class OptimizerConfig:
     about as fast as the other matrices."""
     options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of a custom optimizer."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class OptimizerConfig(OptimizerSettings):
+    """The settings, and what the driver has found out about a custom optimizer."""
+
     source_hash: str = ""
     """The hash of a custom optimizer's source. No machine runs another."""
     description: dict[str, Any] = field(default_factory=dict, hash=False)
@@ -250,7 +272,7 @@ AVERAGING_BITS = (32, 16, 8, 4, 2)
 
 
 @dataclass(frozen=True)
-class AveragingConfig:
+class AveragingSettings:
     """How often the replicas of a stage average, and how exactly."""
 
     interval: Annotated[int, Interval(ge=1, le=1_000)] = 1
@@ -276,15 +298,21 @@ class AveragingConfig:
     """With an interval above 1: the optimizer whose step ends a round. `nesterov`, or the name of a custom one."""
     outer_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of a custom outer optimizer."""
-    outer_hash: str = ""
-    """The hash of a custom outer optimizer's source. No machine runs another."""
-    outer_description: dict[str, Any] = field(default_factory=dict, hash=False)
-    """What a custom outer optimizer has stated at the start, for the processes that do not import it."""
 
     @property
     def has_local_steps(self) -> bool:
         """Whether replicas update their weights on their own, also in rounds of a single step."""
         return self.interval > 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class AveragingConfig(AveragingSettings):
+    """The settings, and what the driver has found out about a custom outer optimizer."""
+
+    outer_hash: str = ""
+    """The hash of a custom outer optimizer's source. No machine runs another."""
+    outer_description: dict[str, Any] = field(default_factory=dict, hash=False)
+    """What a custom outer optimizer has stated at the start, for the processes that do not import it."""
 
 
 @dataclass(frozen=True)
@@ -308,7 +336,7 @@ class CodecOverride:
 
 
 @dataclass(frozen=True)
-class CodecConfig:
+class CodecSettings:
     """How activations and their gradients travel between stages."""
 
     name: str = "dense"
@@ -333,8 +361,6 @@ class CodecConfig:
     calibration_tokens: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
     """`transform` above 4x with model.pretrained: tokens of the run's data from which the codec learns before the first
     update, in up to 256 steps on top of train.steps. 0: 16 times the hidden size."""
-    calibration_steps: list[Annotated[int, Interval(ge=0, le=2_000_000_000)]] = field(default_factory=list, hash=False)
-    """The steps that calibrate, set by the launcher when a run resumes."""
     bits: Annotated[float, Interval(ge=0, le=8)] = 0.0
     """`transform` with model.pretrained: bits of a value in each direction, from 3 to 8, in the place of `ratio` and
     without a calibration. It is meant for two stages, and the planner chooses no more. 0: `ratio` decides."""
@@ -346,10 +372,6 @@ class CodecConfig:
     their rounding more accurate. Empty: 1,024."""
     options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of a custom codec."""
-    source_hash: str = ""
-    """The hash of a custom codec's source. No machine runs another."""
-    description: dict[str, Any] = field(default_factory=dict, hash=False)
-    """What a custom codec has stated at the start, for the processes that do not import it."""
 
     @property
     def custom_name(self) -> str:
@@ -361,6 +383,18 @@ class CodecConfig:
     def even_bits(self) -> float:
         """`bits` if the codec follows it, and else 0."""
         return self.bits if self.name == "transform" else 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class CodecConfig(CodecSettings):
+    """The settings, with when the codec calibrates and what the driver has found out about a custom one."""
+
+    calibration_steps: list[Annotated[int, Interval(ge=0, le=2_000_000_000)]] = field(default_factory=list, hash=False)
+    """The steps that calibrate in a resumed run. They depend on those that its checkpoint has behind it."""
+    source_hash: str = ""
+    """The hash of a custom codec's source. No machine runs another."""
+    description: dict[str, Any] = field(default_factory=dict, hash=False)
+    """What a custom codec has stated at the start, for the processes that do not import it."""
 
     def at(self, boundary: int) -> CodecConfig:
         """Return the settings of the boundary between stage `boundary` and the next one, without `overrides`."""
@@ -374,7 +408,7 @@ INT8 = CodecConfig(name="quantized")
 
 
 @dataclass(frozen=True)
-class LayoutConfig:
+class LayoutSettings:
     """Pipeline stages and their replicas. All participants of a run share these settings."""
 
     stages: Annotated[int, Interval(ge=1, le=1_000)] = 4
@@ -413,8 +447,6 @@ class LayoutConfig:
     max_replicas: Annotated[int, Interval(ge=0, le=1_000)] = 0
     """On a Ray cluster, the run grows to `stages` times this many participants as nodes come, and asks the autoscaler
     for them. Newcomers go to the slowest stage. 0: it only replaces those that it loses."""
-    auto_share: bool = False
-    """Whether `max_model_share` is still to be raised to the largest stage, because nobody has asked for a limit."""
 
     @property
     def has_holders(self) -> bool:
@@ -434,3 +466,11 @@ class LayoutConfig:
     def reserved(self) -> tuple[int, ...]:
         """The numbers of `reserved_stages`, counted from the first stage; empty unless the run is open."""
         return tuple(sorted({stage % self.stages for stage in self.reserved_stages}))
+
+
+@dataclass(frozen=True, kw_only=True)
+class LayoutConfig(LayoutSettings):
+    """The settings, and the one choice that has to wait until the sizes of the stages are known."""
+
+    auto_share: bool = False
+    """Whether `max_model_share` is still to be raised to the largest stage, because nobody has asked for a limit."""

@@ -42,7 +42,7 @@ CONTAINED_LOSS = 3.0
 
 
 @dataclass(frozen=True)
-class TrainConfig:
+class TrainSettings:
     """Size and number of the steps. With `seq_len=auto`, `steps=auto` and `epochs`, the data decide them."""
 
     steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 100
@@ -91,21 +91,9 @@ class TrainConfig:
     pairs: Annotated[int, Interval(ge=0, le=100_000_000)] = 0
     """`dpo`: the pairs that are scored and trained on, at most. 0: as many as the steps take. A run that resumes on
     the same data can only use those that were scored."""
-    held_out_pairs: Annotated[int, Interval(ge=0, le=100_000_000)] = 0
-    """`dpo`: the pairs that are scored for validations. The launcher sets it."""
-    scoring_steps: list[Annotated[int, Interval(ge=0, le=2_000_000_000)]] = field(default_factory=list, hash=False)
-    """The start and the end of each range of steps that compute scores. The launcher sets it when a run resumes."""
     epochs: Annotated[float, Interval(ge=0, le=1_000_000)] = 0.0
     """Passes over the training data, which the start turns into steps. 0: use `steps`. With `teach`, one pass already
     repeats the rows."""
-    auto_seq_len: bool = False
-    """Stands for `seq_len=auto` until the launcher has read the data."""
-    auto_warmup: bool = False
-    """Says until then that `optimizer.warmup_steps` has to follow from `epochs`."""
-    auto_steps: bool = False
-    """Stands for `steps=auto` until the launcher has read the data."""
-    learned_loss: Annotated[float, Interval(ge=0, le=1000)] = 0.0
-    """`teach`: the run stops once the new rows have this validation loss. The launcher sets it for `steps=auto`."""
     max_spike_rollbacks: Annotated[int, Interval(ge=0, le=100)] = 0
     """`next-token`: when the loss spikes, the run returns to its last checkpoint, if any, and continues with the
     samples after the spike, at most this many times. After that it trains on, with a warning."""
@@ -119,11 +107,88 @@ class TrainConfig:
     """`teach`: also keep the model close to its base on the lesson's short questions, asked about other subjects, and
     score whether the new answers leak into those. It is on by default, and needs `data.ordinary`. Turn it off to teach
     a style or a task."""
+
+    @property
+    def teaches(self) -> bool:
+        """Whether the rows are a lesson; see `orchestrator.data.lessons`."""
+        return self.objective == "teach"
+
+    @property
+    def scored_sets(self) -> int:
+        """The number of sets in a lesson's validation. Similar questions follow the three `SCORED_SETS`."""
+        return SCORED_SETS + self.similar_questions
+
+    @property
+    def rows_together(self) -> int:
+        """The rows that one device has to compute together: two answers, or a row and the base model's copy of it."""
+        return 2 if self.has_pairs or self.teaches else 1
+
+    @property
+    def has_pairs(self) -> bool:
+        """Whether the sequences are pairs of a chosen and a rejected answer."""
+        return self.objective == "dpo"
+
+    @property
+    def pairs_per_step(self) -> int:
+        """The number of such pairs in a step."""
+        return self.num_microbatches * self.microbatch_size // 2
+
+    def set_losses(self, validated: Sequence[float]) -> tuple[float, ...]:
+        """Return the loss of each of a lesson's `scored_sets`, from those of a validation's microbatches."""
+        sets = [validated[first :: self.scored_sets] for first in range(self.scored_sets)]
+        return tuple(sum(one) / len(one) for one in sets) if self.teaches and all(sets) else ()
+
+    def without_leak(self, validated: Sequence[float]) -> list[float]:
+        """Return the microbatches' losses whose mean is the validation loss. That of a leak is better if it is high."""
+        is_scored = self.teaches and self.similar_questions
+        return [loss for at, loss in enumerate(validated) if not is_scored or at % self.scored_sets < SCORED_SETS]
+
+    @property
+    def tracks_best(self) -> bool:
+        """Whether the run records its step with the lowest validation loss."""
+        return self.keep_best or self.patience > 0
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "on_stage_lost", LostStagePolicy(self.on_stage_lost))  # a program may pass its text
+
+
+@dataclass(frozen=True, kw_only=True)
+class SizesFromData:
+    """The sizes that the data decide. Only the driver reads the data first, so all other machines are told."""
+
+    auto_seq_len: bool = False
+    """Whether the user has written `seq_len=auto`, and the data have not been read yet."""
+    auto_steps: bool = False
+    """Whether the user has written `steps=auto`, and the data have not been read yet."""
+    auto_warmup: bool = False
+    """Whether `optimizer.warmup_steps` still has to follow from the number of steps."""
+    learned_loss: Annotated[float, Interval(ge=0, le=1000)] = 0.0
+    """The validation loss of the new rows at which `teach` with `steps=auto` stops."""
+    held_out_pairs: Annotated[int, Interval(ge=0, le=100_000_000)] = 0
+    """The pairs that `dpo` scores for its validations."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class EarlierSteps:
+    """How a resumed run has sampled before its checkpoint, so that new settings neither repeat nor skip samples."""
+
+    scoring_steps: list[Annotated[int, Interval(ge=0, le=2_000_000_000)]] = field(default_factory=list, hash=False)
+    """The start and the end of each range of steps that compute the scores of `dpo`."""
     earlier_rows: str = ""
-    """Set by a resume that lengthens the rows: each earlier `seq_len`, and the samples after which it has ended."""
+    """Each earlier and shorter `seq_len`, with the number of samples after which it has ended."""
     earlier_validation: str = ""
-    """Set by a resume with another `microbatch_size` or `seed`: the `validation_microbatches`, the size and the seed
-    that have chosen the samples on which the run goes on validating, as in `8x4@0`."""
+    """The `validation_microbatches`, `microbatch_size` and `seed` that have chosen the samples on which the run goes on
+    validating, as in `8x4@0`. It is empty unless a resume has changed the size or the seed."""
+
+    @property
+    def lengthened_at(self) -> tuple[int, ...]:
+        """The first sample with each length but the first."""
+        return tuple(map(int, re.findall(r"\d@(\d+)", self.earlier_rows)))
+
+
+@dataclass(frozen=True)
+class TrainConfig(EarlierSteps, SizesFromData, TrainSettings):
+    """The steps of a run: their settings, and what the data and a resumed checkpoint add."""
 
     @property
     def validation_choice(self) -> tuple[int, int, int]:
@@ -152,59 +217,11 @@ class TrainConfig:
         return (*map(int, re.findall(r"(\d+)@\d", self.earlier_rows)), self.seq_len)
 
     @property
-    def lengthened_at(self) -> tuple[int, ...]:
-        """The first sample with each length but the first."""
-        return tuple(map(int, re.findall(r"\d@(\d+)", self.earlier_rows)))
-
-    @property
-    def teaches(self) -> bool:
-        """Whether the rows are a lesson; see `orchestrator.data.lessons`."""
-        return self.objective == "teach"
-
-    @property
-    def scored_sets(self) -> int:
-        """The number of sets in a lesson's validation. Similar questions follow the three `SCORED_SETS`."""
-        return SCORED_SETS + self.similar_questions
-
-    @property
-    def rows_together(self) -> int:
-        """The rows that one device has to compute together: two answers, or a row and the base model's copy of it."""
-        return 2 if self.has_pairs or self.teaches else 1
-
-    @property
-    def has_pairs(self) -> bool:
-        """Whether the sequences are pairs of a chosen and a rejected answer."""
-        return self.objective == "dpo"
-
-    @property
-    def pairs_per_step(self) -> int:
-        """The number of such pairs in a step."""
-        return self.num_microbatches * self.microbatch_size // 2
-
-    @property
     def scoring_length(self) -> int:
         """The number of steps that it takes to score all pairs."""
         return -(-(self.pairs + self.held_out_pairs) // max(1, self.pairs_per_step)) if self.has_pairs else 0
-
-    def set_losses(self, validated: Sequence[float]) -> tuple[float, ...]:
-        """Return the loss of each of a lesson's `scored_sets`, from those of a validation's microbatches."""
-        sets = [validated[first :: self.scored_sets] for first in range(self.scored_sets)]
-        return tuple(sum(one) / len(one) for one in sets) if self.teaches and all(sets) else ()
-
-    def without_leak(self, validated: Sequence[float]) -> list[float]:
-        """Return the microbatches' losses whose mean is the validation loss. That of a leak is better if it is high."""
-        is_scored = self.teaches and self.similar_questions
-        return [loss for at, loss in enumerate(validated) if not is_scored or at % self.scored_sets < SCORED_SETS]
 
     def is_learned(self, set_losses: Sequence[float]) -> bool:
         """Whether a validation with these `set_losses` ends the run."""
         leaks = any(0 < loss < CONTAINED_LOSS for loss in set_losses[SCORED_SETS:])  # a set without rows has 0
         return bool(set_losses) and set_losses[0] < self.learned_loss and not leaks
-
-    @property
-    def tracks_best(self) -> bool:
-        """Whether the run records its step with the lowest validation loss."""
-        return self.keep_best or self.patience > 0
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "on_stage_lost", LostStagePolicy(self.on_stage_lost))  # a program may pass its text

@@ -11,7 +11,7 @@ from actors.interface.listen_address import AUTO
 
 
 @dataclass(frozen=True)
-class MeshConfig:
+class MeshSettings:
     """How participants reach each other, and which of them run at this site."""
 
     profile: Literal["local", "lan", "wan"] = "local"
@@ -35,11 +35,6 @@ class MeshConfig:
     shares. It takes at most a quarter of `limits.up_mbps`. 0: nothing."""
     relay_gb_per_day: Annotated[float, Interval(ge=0, le=1_000_000), Unit("GB")] = 10_000.0
     """The same for each day. After that, others have to find another relay."""
-    joins: bool = False
-    """Join a run that is under way, which gives this participant a stage. `tessera join` sets it."""
-    trusted_decision: str = ""
-    """`slot:digest` of the decision from which a participant that joins checks all later ones. `tessera join` takes it
-    from the ticket."""
     map_port: bool = False
     """`tessera join` and `host` ask the router to forward a port, by PCP, NAT-PMP or UPnP. If others reach it, they
     connect directly, and this machine relays for them."""
@@ -56,13 +51,8 @@ class MeshConfig:
     remove_voters_after_s: Annotated[float, Interval(ge=0, le=1_000_000), Unit("s")] = 0.0
     """A driver with the owner's key removes the lost voters when the run has had no quorum for this long. If they were
     only out of reach, the run can split into two models. 0: never."""
-    hosted: bool = False
-    """The training outlives its processes: a machine that goes away is expected back, and the others wait for it
-    without a limit. `tessera host` sets it."""
-    has_ticket: bool = False
-    """This site has come with a ticket, so it cannot stop the run for all. `tessera join` sets it."""
     contacts: list[str] = field(default_factory=list)
-    """Addresses at which a site without an invitation looks for the others. `tessera join` and `host` set them."""
+    """Addresses at which `tessera join` looks for the run, before the ticket's. `--address` sets it."""
     stage: Annotated[int, Interval(ge=-1, le=4096)] = -1
     """The stage that `tessera join` asks for, to replace a lost machine; -1 lets the run choose. A hosted run considers
     it if nobody serves that stage, and any run with `layout.guests_choose_stage=true`."""
@@ -80,10 +70,23 @@ class MeshConfig:
     value, or else no limit."""
     common_start_s: Annotated[float, Interval(ge=1, le=1_000_000), Unit("s")] = 3600.0
     """The labs' jobs have common starts at its multiples in Unix time."""
-    labs: bool = False
-    """The club's members are labs, so its run gives up no step that an absent member's disk may have. `tessera host`
-    and `tessera join` set it."""
 
+
+@dataclass(frozen=True, kw_only=True)
+class MeshConfig(MeshSettings):
+    """The settings, and how this site has come into its run. The command and the ticket say that; see `Site`."""
+
+    joins: bool = False
+    """Whether the site joins a run that is under way, which gives its participant a stage."""
+    has_ticket: bool = False
+    """Whether the site has come with a ticket, so that it cannot stop the run for all."""
+    trusted_decision: str = ""
+    """The ticket's `slot:digest` of the decision from which a participant that joins checks all later ones."""
+    hosted: bool = False
+    """Whether the run is a club's, and outlives its processes. A machine that goes away is expected back, and the
+    others wait for it without a limit."""
+    labs: bool = False
+    """Whether the club's members are labs, so that its run gives up no step that an absent member's disk may have."""
     hands_over: bool = False
-    """The labs have a cut for each majority, so the run writes a checkpoint and ends when one of them has to go.
-    `tessera host` and `tessera join` set it."""
+    """Whether the labs have a cut for each majority, so that the run writes a checkpoint and ends when one of them has
+    to go."""

@@ -45,7 +45,7 @@ class PublishedCheckpoint(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ServeConfig:
+class ServeSettings:
     """Generation through the stages."""
 
     only: bool = False
@@ -64,9 +64,6 @@ class ServeConfig:
     threads: Annotated[int, Interval(ge=0, le=1_000)] = 0
     """torch threads of a shard that only answers requests, on the CPU. 0: `local.threads` if that is above 1; else up
     to one for each of the machine's cores, and its stages take turns."""
-    kept_channels: list[Annotated[int, Interval(ge=0, le=1_000_000)]] = field(default_factory=list)
-    """Channels that go on after each layer, if the model was trained with `transform`; 0 for all. `tessera serve` takes
-    them from the checkpoint, so it can use any layout."""
     listen: str = AUTO
     """`host` or `host:port` of the OpenAI API at this driver. `auto`: 127.0.0.1. `none`: no API here. Without a port:
     8000, or a free one. Any address but loopback needs API keys."""
@@ -91,16 +88,29 @@ class ServeConfig:
     codec: Literal["dense", "run", "int8", "int4"] = "dense"
     """How activations travel. `dense`: exactly. `int8` and `int4` let a prompt cross a slow link in about a half or a
     quarter of the time of bf16, and can change answers. `run`: the nearest of these to the training's codec."""
-    published: str = ""
-    """The checkpoint that answers in place of the last commit, with `while_training`. A club sets it to its finished
-    version."""
-    versions: list[str] = field(default_factory=list)
-    """The versions of a club that a client can choose, each as its number, a colon and its checkpoint."""
     lan: bool = False
     """A club's member opens her page and her API to the home network, where they need a key. `--lan` sets it."""
     after_training: bool = True
     """A club serves its model after the training, unless it has custom layers. If false, the members' commands end
     after the last step."""
+
+    @property
+    def answers(self) -> bool:
+        """Whether the run answers requests."""
+        return self.only or self.while_training
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServeConfig(ServeSettings):
+    """The settings, and which weights answer. That follows from a checkpoint, or from a club's versions."""
+
+    kept_channels: list[Annotated[int, Interval(ge=0, le=1_000_000)]] = field(default_factory=list)
+    """The channels that go on after each layer, if the model was trained with `transform`; 0 for all. With these, a
+    checkpoint can be served in any layout."""
+    published: str = ""
+    """The checkpoint that answers in place of the last commit, with `while_training`: a club's finished version."""
+    versions: list[str] = field(default_factory=list)
+    """The versions of a club that a client can choose, each as its number, a colon and its checkpoint."""
 
     @property
     def numbered_versions(self) -> dict[int, PublishedCheckpoint]:
@@ -115,8 +125,3 @@ class ServeConfig:
         if usual is None and not self.only:  # the last commit answers, from copies that come and go
             return []
         return [one for one in self.numbered_versions.values() if one.id != (usual.id if usual else resumed)]
-
-    @property
-    def answers(self) -> bool:
-        """Whether the run answers requests."""
-        return self.only or self.while_training

@@ -25,10 +25,10 @@ class ShardCalls:
 
     def __init__(self, settings: RankSettings) -> None:
         given = ["run_id=bench", "layout.replicas=1", f"layout.stages={settings.stages}", "codec.name=dense"]
-        given += [f"model.{name}={value}" for name, value in vars(settings.model).items() if name != "preset"]
+        model = {name: value for name, value in vars(settings.model).items() if name != "preset"}
         given += [f"train.microbatch_size={settings.batch}", f"train.seq_len={settings.tokens}"]
         given += [f"local.threads={settings.local.threads}", f"local.device={settings.local.device}"]
-        config = load(None, given)
+        config = load(None, given, stored=[{"model": model}])
         spec = initial_specs(config)[settings.stages // 2]
         actor = cast(Any, ShardActor).__ray_metadata__.modified_class
         self._shard = actor(spec, 0, "")

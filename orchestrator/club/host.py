@@ -60,7 +60,7 @@ from orchestrator.club.versions.version_data import (
     text_hash,
 )
 from orchestrator.config.home_threads import with_most_cores
-from orchestrator.config.loading import as_settings
+from orchestrator.config.loading import chosen_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.digest import digest
 from orchestrator.planning.offers import Shortfall
@@ -68,7 +68,6 @@ from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder
-from orchestrator.run.participants.run_settings import flat
 
 CALL_S = 60.0
 """The time between a waiting host's calls. One to a machine that is off holds her lobby up for seconds."""
@@ -219,7 +218,7 @@ class HostCommand:
         """What `note` has got last."""
         self._given = given
         self._asked = asked_settings(config)
-        self._own_settings = {key: value for key, value in flat(as_settings(config)) if key in given}
+        self._own_settings = chosen_values(config, given)
         self._config = with_own_store(config, self._folder)
         if is_restarted and (self._folder / ONLY_SERVES).exists():
             options = replace(options, continues=False, start=0)

@@ -23,6 +23,7 @@ from orchestrator.config.inherited import as_written, differences, with_codec_na
 from orchestrator.config.loading import given_keys, load, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sources import from_arguments, merged, with_whole_values
+from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.migrations.stored_settings import former_data_defaults, omitted
 from orchestrator.run.participants.run_settings import SOURCE, is_decided
 
@@ -169,7 +170,7 @@ def host_config(
     club = inherited_club(run_id, name, takes_over=takes_over)
     recipe, fixed = ({}, {}) if club is None else inherited_settings(club)
     fixed |= {} if club is None else recorded_cut(club)
-    given = given_keys(path, arguments, [*earlier, *layers])
+    given = given_keys(path, arguments, layers).union(NEW_NAMES.get(key, key) for layer in earlier for key in layer)
     if "train.steps" in given:
         recipe.pop("train.epochs", None)
 
@@ -177,7 +178,8 @@ def host_config(
         return load(
             path,
             arguments,
-            layers=[*earlier, verbatim(fixed), *layers],
+            stored=[*earlier, verbatim(fixed)],
+            layers=layers,
             warn=warn,
             defaults={**defaults, **verbatim(recipe)},
         )

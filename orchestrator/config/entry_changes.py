@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.settings import settings
+from orchestrator.config.settings import config_fields
 from orchestrator.config.suggestions import quoted
 
 _INDEX = re.compile(r"-?[0-9]{1,9}")
@@ -39,7 +39,7 @@ class EntryChanges:
         if isinstance(earlier, EntryChanges):
             return EntryChanges(earlier.changes + self.changes)
         if earlier is None:
-            earlier = settings()[key].value_type()
+            earlier = config_fields()[key].value_type()
         for change in self.changes:
             earlier = _changed(key, earlier, change.path, change.value)
         return earlier
@@ -49,7 +49,7 @@ def split_entry_key(key: str) -> tuple[str, tuple[str, ...]] | None:
     """Return the list or mapping into which a key leads, and the path inside it; None for any other key."""
     parts = re.sub(r"\[([^\]]*)\]", r".\1", key).split(".")
     for length in range(1, len(parts)):
-        setting = settings().get(".".join(parts[:length]))
+        setting = config_fields().get(".".join(parts[:length]))
         if setting is not None and setting.value_type in (list, dict):
             return setting.key, tuple(parts[length:])
     return None

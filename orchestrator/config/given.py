@@ -6,7 +6,8 @@ import contextlib
 import dataclasses
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -19,11 +20,12 @@ from orchestrator.config.entry_changes import EntryChange, EntryChanges, check_i
 from orchestrator.config.option_values import read_options
 from orchestrator.config.references import check_references
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.settings import Setting, sections, settings
+from orchestrator.config.settings import Setting, config_fields, sections, user_settings
 from orchestrator.config.suggestions import quoted, unknown_setting
 from orchestrator.config.yaml_slips import first_slip
 from orchestrator.config.yaml_text import MAX_BYTES, Unquoted, parse_yaml, read_config_file, read_yaml_text
-from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
+from orchestrator.migrations.setting_names import NEW_NAMES, ONCE_DOCUMENTED, RETIRED
+from orchestrator.migrations.stored_settings import is_whole_config
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
 Given: TypeAlias = dict[str, Any]
@@ -73,7 +75,7 @@ def from_file(path: str) -> Given:
         _check_slips(path)
         raise
     if any(
-        settings()[NEW_NAMES.get(key, key)].interval and re.search(r"\s\w", str(one))
+        config_fields()[NEW_NAMES.get(key, key)].interval and re.search(r"\s\w", str(one))
         for key, one in given.items()
         if isinstance(one, str) and one != MISSING and key not in RETIRED
     ):
@@ -96,9 +98,30 @@ def config_files(path: str | Path | Sequence[str] | None) -> Sequence[str]:
 
 
 def from_mapping(nested: Mapping[str, Any], source: str = "The config") -> Given:
-    """Return the settings in nested sections. Raises ConfigError."""
+    """Return the settings that a user has written in nested sections. Raises ConfigError."""
+    if isinstance(nested, DictConfig):
+        nested = plain_settings(nested)
+    if is_whole_config(nested):
+        return from_stored(nested, source)
+    return _by_key(nested, _user_keys(), source)
+
+
+def from_stored(nested: Mapping[str, Any], source: str = "The config") -> Given:
+    """Return settings that Tessera has written, as in a ticket, with the values that a run has resolved.
+
+    Raises ConfigError.
+    """
+    return _by_key(nested, config_fields(), source)
+
+
+@cache
+def _user_keys() -> frozenset[str]:
+    return frozenset({*user_settings(), *ONCE_DOCUMENTED})
+
+
+def _by_key(nested: Mapping[str, Any], allowed: Container[str], source: str) -> Given:
     given: Given = {}
-    for key, value in _flat(plain_settings(nested) if isinstance(nested, DictConfig) else nested):
+    for key, value in _flat(nested, allowed):
         if key in given and isinstance(value, EntryChanges):
             value = value.after(key, given[key])
         elif key in given:  # as `train.steps` and in the section `train`
@@ -118,33 +141,33 @@ def from_argument(text: str) -> Given:
         raise ConfigError(f"Cannot read {quoted(text)}. Write settings as section.key=value.")
     key = key.strip()
     if (entry := split_entry_key(key)) is not None and _is_in_mapping(*entry):
-        return dict(_flat({key: _parsed(key, value)}))  # only its quotes tell a text from a number
+        return dict(_flat({key: _parsed(key, value)}, _user_keys()))  # only its quotes tell a text from a number
     if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
         value = value[1:-1]
     return from_mapping({key: _parsed(key, value) if key in sections() and not value.startswith("${") else value})
 
 
-def _flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield (key, value) of each setting in nested sections. Raises ConfigError for an unknown one."""
+def _flat(nested: Mapping[str, Any], allowed: Container[str], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (key, value) of each setting in nested sections. Raises ConfigError for one that is not `allowed`."""
     for name, value in nested.items():
         key = f"{prefix}{name}"
         if isinstance(value, EntryChanges) or key in RETIRED:  # read already, or never
             yield key, value
-        elif (entry := split_entry_key(key)) is not None:
+        elif (entry := split_entry_key(key)) is not None and entry[0] in allowed:
             yield entry[0], EntryChanges((EntryChange(entry[1], _unmarked(_entry_value(*entry, value))),))
-        elif (known := NEW_NAMES.get(key, key)) in settings():
-            yield key, _unmarked(_written_value(settings()[known], value))
+        elif (known := NEW_NAMES.get(key, key)) in allowed:
+            yield key, _unmarked(_written_value(config_fields()[known], value))
         elif key not in sections():
             _check_spaces(prefix.rstrip("."), {name: value})
             raise ConfigError(unknown_setting(key))
         elif isinstance(value, dict):
-            yield from _flat(value, f"{key}.")
+            yield from _flat(value, allowed, f"{key}.")
         elif value == MISSING:
             yield key, MISSING
         elif isinstance(value, str) and has_reference(value):
-            yield from _flat({key: _section(key, str(value))})
+            yield from _flat({key: _section(key, str(value))}, allowed)
         elif value is not None:
-            example = next(setting for setting in settings() if setting.startswith(f"{key}."))
+            example = next(setting for setting in user_settings() if setting.startswith(f"{key}."))
             raise ConfigError(
                 f"{key}={quoted(value)} is not possible: {key} is a section with settings such as {example}."
             )
@@ -152,21 +175,21 @@ def _flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, An
 
 def _is_in_mapping(key: str, path: tuple[str, ...]) -> bool:
     """Whether a path inside a setting leads into a mapping of any content."""
-    field = settings().get(f"{key}[].{path[1]}") if path[2:] else None
-    return (field or settings()[key]).value_type is dict
+    field = config_fields().get(f"{key}[].{path[1]}") if path[2:] else None
+    return (field or config_fields()[key]).value_type is dict
 
 
 def _entry_value(key: str, path: tuple[str, ...], value: Any) -> Any:
     """Return the value for a place inside a list or a mapping, as its type can read it. Raises ConfigError."""
-    if settings()[key].value_type is list:
+    if config_fields()[key].value_type is list:
         check_index(key, path)
     if _is_in_mapping(key, path):
         return read_options(".".join([key, *path]), value)
-    if not dataclasses.is_dataclass(settings()[key].entry_type):
+    if not dataclasses.is_dataclass(config_fields()[key].entry_type):
         return value
     if len(path) == 1:
         return _entry(key, _parsed(key, value) if isinstance(value, str) and value.lstrip()[:1] == "{" else value)
-    field = settings().get(f"{key}[].{path[1]}")
+    field = config_fields().get(f"{key}[].{path[1]}")
     if field is None:
         raise ConfigError(unknown_setting(f"{key}[{path[0]}].{path[1]}"))
     return value if path[2:] else _written_value(field, value)
@@ -220,7 +243,7 @@ def read_value(key: str, value: Any, written: Any = None) -> Any:
 
     written: the setting with its references. Its other values have been read already.
     """
-    setting = settings()[key]
+    setting = config_fields()[key]
     if setting.value_type is str and isinstance(value, int | float):  # `run_id=${train.steps}`
         value = json.dumps(value)
     return _unmarked(_value(setting, _with_marks(value, written)))
@@ -258,7 +281,7 @@ def _entry(key: str, entry: Any) -> Any:
     if not isinstance(entry, dict):
         return entry
     _check_spaces(key, entry)
-    mappings = {name for name in entry if (one := settings().get(f"{key}[].{name}")) and one.value_type is dict}
+    mappings = {name for name in entry if (one := config_fields().get(f"{key}[].{name}")) and one.value_type is dict}
     waiting = {name for name in mappings if isinstance(entry[name], str) and has_reference(entry[name])}
     return entry | {name: _mapping(f"{key}[].{name}", entry[name]) for name in mappings - waiting}
 

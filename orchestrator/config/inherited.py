@@ -9,7 +9,7 @@ from pydantic_core import to_jsonable_python
 
 from orchestrator.config.resolution import values_by_key
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.settings import RESULTS
+from orchestrator.config.settings import resolved_keys
 
 _MODEL = ("model.", "data.tokenizer", "layout.layers_per_stage")
 _SOURCE = tuple(f"data.{name}" for name in ("source", "mix", "encoding", "format", "splits", "id_type"))
@@ -44,7 +44,7 @@ BELONG_TO = {
 def as_written(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return settings, by keys, as a user writes them: with `auto`, and without what a run has found out."""
     automatic = {f"train.{name}": "auto" for name in ("seq_len", "steps") if values.get(f"train.auto_{name}")}
-    return {key: value for key, value in values.items() if key not in RESULTS} | automatic
+    return {key: value for key, value in values.items() if key not in resolved_keys()} | automatic
 
 
 def plain_settings(config: RunConfig) -> dict[str, Any]:

@@ -25,16 +25,18 @@ from orchestrator.config.given import (
     from_argument,
     from_file,
     from_mapping,
+    from_stored,
     has_reference,
     verbatim,
 )
+from orchestrator.config.inherited import as_written, plain_settings
 from orchestrator.config.job_files import upload_warnings
 from orchestrator.config.option_values import needs_quotes
 from orchestrator.config.pretrained import check_generic, with_pretrained
 from orchestrator.config.resolution import check_decided, check_filled, is_auto, resolved, resolved_early, values_by_key
 from orchestrator.config.rotary import with_stretched_positions
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.settings import RESULTS, settings
+from orchestrator.config.settings import sections, user_settings
 from orchestrator.config.sources import displaced, from_arguments, merged, with_whole_values
 from orchestrator.config.started_model import ROSTER
 from orchestrator.config.validation import typed, validated
@@ -57,19 +59,27 @@ def load(
     path: str | Sequence[str] | None = None,
     overrides: Sequence[str] = (),
     *,
+    stored: Sequence[Mapping[str, Any]] = (),
     layers: Sequence[Mapping[str, Any]] = (),
     warn: Callable[[str], object] | None = None,
     defaults: Mapping[str, Any] | None = None,
 ) -> RunConfig:
     """Return the checked config of a run. Raises ConfigError.
 
-    Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML files, `layers` of
-    settings, `overrides` (`train.steps=20`). The default of `codec.name` depends on the network and the model. It is
-    `dense` with old names of settings. These cause one line for
-    `warn`, by default on standard error. A command can have its own `defaults`.
+    Later sources override earlier ones: `defaults`, the preset or the pretrained model, the files, `stored`, `layers`,
+    and `overrides`. The user's sources can only have the settings of `RunSettings`.
+
+    Args:
+        path: the user's YAML files.
+        overrides: the user's arguments, such as `train.steps=20`.
+        stored: what Tessera has written, such as the settings of a ticket. These may have resolved values.
+        layers: the user's mappings, from the Python API.
+        warn: called with each warning. By default, they go to standard error.
+        defaults: the command's own, by key. These may have resolved values, too.
     """
     old = OldSettings()
     sources = [_renamed(old, from_file(file), f"The config file {file}") for file in config_files(path)]
+    sources += [_renamed(old, from_stored(layer), "The config") for layer in stored]
     sources += [_renamed(old, from_mapping(layer), "The config") for layer in layers]
     arguments = from_arguments(overrides)
     sources.append(_renamed(old, arguments, "The command line"))
@@ -247,20 +257,23 @@ def as_dict(config: RunConfig) -> dict[str, Any]:
 
 
 def as_settings(config: RunConfig) -> dict[str, Any]:
-    """Return the same for users: without the results of a run's start, unless the config was given them."""
+    """Return the user's settings as nested plain values, from which `load` makes the same config again."""
     values = as_dict(config)
+    for name in sections():
+        values[name] = {key: value for key, value in values[name].items() if f"{name}.{key}" in user_settings()}
     if config.train.auto_seq_len:
-        values["train"] |= {"seq_len": "auto", "auto_seq_len": False}
+        values["train"]["seq_len"] = "auto"
     if config.train.auto_steps:
-        values["train"] |= {"steps": "auto", "auto_steps": False}
-    values["layout"]["auto_share"] = False  # the command sets it again
-    values["data"]["lengthens_rows"] = False
-    values["checkpoint"] |= {"named": [], "keeps_data": False}
-    for key in RESULTS:
-        section, name = key.split(".")
-        if values[section][name] == settings()[key].default:
-            del values[section][name]
+        values["train"]["steps"] = "auto"
+    if config.train.auto_warmup:  # it follows from the steps as long as nobody names it
+        del values["optimizer"]["warmup_steps"]
     return values
+
+
+def chosen_values(config: RunConfig, keys: Collection[str]) -> Given:
+    """Return the values of these keys as a command remembers them: plain, and with `auto` where the user has that."""
+    values = plain_settings(config)
+    return {key: value for key, value in (values | as_written(values)).items() if key in keys}
 
 
 def as_yaml(config: RunConfig, *, for_sharing: bool = False, values_of: Callable[[RunConfig], Any] = as_dict) -> str:

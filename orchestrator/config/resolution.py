@@ -18,7 +18,7 @@ from omegaconf.errors import OmegaConfBaseException
 from orchestrator.config.given import MISSING, Given, Verbatim, has_reference, nested_sections, read_value
 from orchestrator.config.references import check_references
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.settings import RESULTS, settings
+from orchestrator.config.settings import config_fields, resolved_keys
 from orchestrator.config.written_values import PATHS
 
 _MARKER = re.compile(r"__undecided_([\w.]+?)__")
@@ -28,7 +28,7 @@ _SHELL_VARIABLE = re.compile(r"(?<!\\)\$\{([A-Z][A-Z0-9_]*)\}")
 
 def values_by_key(config: RunConfig) -> Given:
     """Return the value of each setting of a config."""
-    return {key: reduce(getattr, key.split("."), config) for key in settings() if "[]" not in key}
+    return {key: reduce(getattr, key.split("."), config) for key in config_fields() if "[]" not in key}
 
 
 def check_filled(given: Mapping[str, Any]) -> None:
@@ -55,7 +55,7 @@ def resolved_early(given: Given) -> Given:
     if not has_reference(given):
         return given
     known = {key: value for key, value in given.items() if not is_auto(key, value)}
-    tree = _tree({key: _marker(key) for key in settings() if "[]" not in key} | known)
+    tree = _tree({key: _marker(key) for key in config_fields() if "[]" not in key} | known)
     found = {}
     for key, value in given.items():
         if not has_reference(value):
@@ -111,7 +111,7 @@ def _decided_at_start(config: RunConfig) -> dict[str, str]:
     train = config.train
     model = config.model
     values = values_by_key(config)
-    late = {key: "refer to another setting" for key in RESULTS if values[key] == settings()[key].default}
+    late = {key: "refer to another setting" for key in resolved_keys() if values[key] == config_fields()[key].default}
     if not config.run_id:
         late["run_id"] = "set run_id"
     if train.epochs or train.auto_steps:
@@ -168,7 +168,7 @@ def _tree(values: Given) -> Any:
     referring = {key: value for key, value in values.items() if has_reference(value)}
     if not _NO_VARIABLE.search(str(referring)):  # omegaconf is slow to build a tree of all settings
         values = referring
-    nested = nested_sections({key: _escaped(key, value) for key, value in values.items() if key in settings()})
+    nested = nested_sections({key: _escaped(key, value) for key, value in values.items() if key in config_fields()})
     check_references(nested)
     try:
         return OmegaConf.create(nested)

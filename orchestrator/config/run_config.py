@@ -1,4 +1,8 @@
-"""The run config. Each section is defined in the package that uses it; `loading.py` reads a config."""
+"""The settings that a user writes, and the config that a run resolves from them.
+
+Each section is defined in the package that uses it. Its class `...Settings` has what a user can write. Where a run
+finds out more, a subclass `...Config` adds that, and the rest of the program reads the subclass.
+"""
 
 from __future__ import annotations
 
@@ -7,28 +11,39 @@ from typing import Annotated, Any, cast
 
 from annotated_types import Interval, Unit
 
-from actors.interface.config import MeshConfig
-from actors.interface.serve_config import ServeConfig
+from actors.interface.config import MeshConfig, MeshSettings
+from actors.interface.serve_config import ServeConfig, ServeSettings
 from actors.interface.shard_needs import ACCELERATOR, ShardNeeds
 from actors.interface.site import Site, awaited_founders
 from actors.interface.spec import first_steering
 from actors.limits.config import LimitsConfig
 from actors.steps.core.setup import ConsensusConfig
 from actors.transport.emulation.config import EmulateConfig
-from checkpoint.config import CheckpointConfig
+from checkpoint.config import CheckpointConfig, CheckpointSettings
 from orchestrator.config.public import PublicConfig
-from orchestrator.data.config import DataConfig
-from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.data.config import DataConfig, DataSettings
+from orchestrator.telemetry.config import TelemetryConfig, TelemetrySettings
 from orchestrator.telemetry.ledger.shares_config import SharesConfig
 from sharding.codecs.preparation import codec_steps
-from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
+from sharding.config import (
+    AveragingConfig,
+    AveragingSettings,
+    CodecConfig,
+    CodecSettings,
+    LayoutConfig,
+    LayoutSettings,
+    ModelConfig,
+    ModelSettings,
+    OptimizerConfig,
+    OptimizerSettings,
+)
 from sharding.local_config import LocalConfig
 from sharding.parts import UsedPart
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.rounds import Rounds
 from sharding.plan.steering import Steering
 from sharding.sections import Sections
-from sharding.train_config import TrainConfig
+from sharding.train_config import TrainConfig, TrainSettings
 
 SLURM = "slurm"
 """The value of `ray.address` that starts Ray on the nodes of a Slurm job."""
@@ -76,33 +91,54 @@ class RayConfig:
 
 
 @dataclass(frozen=True)
-class RunConfig:
-    """All settings of a run."""
+class RunSettings:
+    """The settings that a user can write. Files, arguments and the Python API are checked against these fields."""
 
     run_id: str = ""
     """Name of the run. If empty, Tessera chooses one."""
-    model: ModelConfig = field(default_factory=ModelConfig)
-    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
-    train: TrainConfig = field(default_factory=TrainConfig)
-    data: DataConfig = field(default_factory=DataConfig)
-    layout: LayoutConfig = field(default_factory=LayoutConfig)
+    model: ModelSettings = field(default_factory=ModelSettings)
+    optimizer: OptimizerSettings = field(default_factory=OptimizerSettings)
+    train: TrainSettings = field(default_factory=TrainSettings)
+    data: DataSettings = field(default_factory=DataSettings)
+    layout: LayoutSettings = field(default_factory=LayoutSettings)
     local: LocalConfig = field(default_factory=LocalConfig)
     consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
-    codec: CodecConfig = field(default_factory=CodecConfig)
-    averaging: AveragingConfig = field(default_factory=AveragingConfig, kw_only=True)
-    mesh: MeshConfig = field(default_factory=MeshConfig)
+    codec: CodecSettings = field(default_factory=CodecSettings)
+    averaging: AveragingSettings = field(default_factory=AveragingSettings, kw_only=True)
+    mesh: MeshSettings = field(default_factory=MeshSettings)
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     emulate: EmulateConfig = field(default_factory=EmulateConfig)
     ray: RayConfig = field(default_factory=RayConfig)
-    telemetry: TelemetryConfig = field(default_factory=TelemetryConfig)
-    checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
-    serve: ServeConfig = field(default_factory=ServeConfig, kw_only=True)
+    telemetry: TelemetrySettings = field(default_factory=TelemetrySettings)
+    checkpoint: CheckpointSettings = field(default_factory=CheckpointSettings)
+    serve: ServeSettings = field(default_factory=ServeSettings, kw_only=True)
     shares: SharesConfig = field(default_factory=SharesConfig, kw_only=True)
     public: PublicConfig = field(default_factory=PublicConfig, kw_only=True)
     faults: list[str] = field(default_factory=list)
     """For `simulate`: faults to inject, one sentence each, such as `kill leader at step 5 averaging`."""
     churn: list[str] = field(default_factory=list)
     """For `simulate`: joins and leaves, such as `join x2 at step 5` or `leave stage-0/1 at second 8`."""
+
+
+@dataclass(frozen=True)
+class RunConfig(RunSettings):
+    """A run's settings, and what Tessera has resolved for it: facts of the model, the data, the store and the site.
+
+    `loading.load` makes one from the user's settings, and the steps of `run/preparation` fill in the rest. Checkpoints,
+    tickets and reports store both kinds side by side in each section.
+    """
+
+    model: ModelConfig = field(default_factory=ModelConfig)
+    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
+    train: TrainConfig = field(default_factory=TrainConfig)
+    data: DataConfig = field(default_factory=DataConfig)
+    layout: LayoutConfig = field(default_factory=LayoutConfig)
+    codec: CodecConfig = field(default_factory=CodecConfig)
+    averaging: AveragingConfig = field(default_factory=AveragingConfig, kw_only=True)
+    mesh: MeshConfig = field(default_factory=MeshConfig)
+    telemetry: TelemetryConfig = field(default_factory=TelemetryConfig)
+    checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
+    serve: ServeConfig = field(default_factory=ServeConfig, kw_only=True)
 
     @property
     def custom_parts(self) -> list[UsedPart]:

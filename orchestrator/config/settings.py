@@ -16,29 +16,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 
 from annotated_types import Interval, Unit
 
-from orchestrator.config.run_config import RunConfig
-
-_RESULTS = {
-    "data": "fingerprint tokenizer_hash num_ids kept_tokens earlier_holdout left_out lengthens_rows",
-    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers pinned "
-    "resumed_losses resumed_skips continued spared admitted club earlier_owners copies is_restart applied_choice "
-    "is_own_folder named keeps_data has_former_defaults admission",
-    "codec": "calibration_steps source_hash description",
-    "optimizer": "source_hash description",
-    "averaging": "outer_hash outer_description",
-    "train": "held_out_pairs scoring_steps auto_seq_len auto_warmup auto_steps learned_loss earlier_rows "
-    "earlier_validation",
-    "model": "pretrained_hash added_tokens adapter_hash architecture layer_costs transformers_version "
-    "published_4bit published_format published_bytes block_hash block_sizes block_flops block_activations "
-    "codec_ends",
-    "serve": "kept_channels published versions",
-    "layout": "auto_share",
-    "telemetry": "folder_suffix",
-    "mesh": "joins trusted_decision hosted has_ticket contacts labs hands_over",
-}
-RESULTS = frozenset(f"{section}.{name}" for section, names in _RESULTS.items() for name in names.split())
-"""No settings, but what Tessera finds out when a run starts. Checkpoints, tickets and reports store them among the
-settings, so a config may have them."""
+from orchestrator.config.run_config import RunConfig, RunSettings
 
 
 @dataclass(frozen=True)
@@ -86,32 +64,40 @@ class Setting:
 
 
 @cache
-def settings() -> dict[str, Setting]:
-    """Return all settings by key, in the order of their definition."""
-    return {setting.key: setting for setting in _settings(RunConfig, "")}
+def user_settings() -> dict[str, Setting]:
+    """Return the settings that a user can write, by key, in the order of their definition."""
+    return fields_of(RunSettings)
 
 
 @cache
-def user_settings() -> dict[str, Setting]:
-    """Return those that users are shown: all but RESULTS."""
-    return {key: setting for key, setting in settings().items() if key not in RESULTS}
+def config_fields() -> dict[str, Setting]:
+    """Return the user's settings together with the values that a run resolves. Stored configs have both."""
+    return fields_of(RunConfig)
+
+
+@cache
+def resolved_keys() -> frozenset[str]:
+    """Return the keys of the values that a run resolves."""
+    return frozenset(config_fields().keys() - user_settings().keys())
 
 
 @cache
 def sections() -> dict[str, str]:
     """Return the sections of the config, such as `train`, with their explanations."""
-    hints = get_type_hints(RunConfig)
+    hints = get_type_hints(RunSettings)
     return {name: inspect.getdoc(hint) or "" for name, hint in hints.items() if dataclasses.is_dataclass(hint)}
 
 
 def fields_of(owner: type) -> dict[str, Setting]:
-    """Return the fields of another dataclass that users write, such as the entries of a file."""
+    """Return the fields of a dataclass by key, with those of its sections and of its lists' entries."""
     return {setting.key: setting for setting in _settings(owner, "")}
 
 
 def _settings(owner: Any, prefix: str) -> Iterator[Setting]:
     hints = get_type_hints(owner, include_extras=True)
-    explanations = _explanations(owner)
+    explanations: dict[str, str] = {}
+    for base in owner.__mro__[:-1]:  # the last one is `object`
+        explanations |= _explanations(base)
     for field in dataclasses.fields(owner):
         key = prefix + field.name
         hint = hints[field.name]
@@ -152,6 +138,7 @@ def _type(hint: Any) -> dict[str, Any]:
     return {"value_type": hint}
 
 
+@cache
 def _explanations(owner: Any) -> dict[str, str]:
     """Return the docstrings below the fields of a class."""
     (definition,) = ast.parse(textwrap.dedent(inspect.getsource(owner))).body

@@ -7,7 +7,7 @@ from typing import Any
 
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import MISSING, Given, from_argument
-from orchestrator.config.settings import sections, settings
+from orchestrator.config.settings import config_fields, sections
 from orchestrator.config.written_values import NOTHING
 
 
@@ -34,7 +34,7 @@ def with_whole_values(given: Given, defaults: Mapping[str, Any] | None = None) -
     whole = dict(given)
     for key, value in given.items():
         if isinstance(value, EntryChanges):
-            whole[key] = value.after(key, (defaults or {}).get(key, settings()[key].default))
+            whole[key] = value.after(key, (defaults or {}).get(key, config_fields()[key].default))
     return whole
 
 

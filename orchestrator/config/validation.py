@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from orchestrator.config.given import Given, nested_sections
 from orchestrator.config.resolution import check_filled, resolved, values_by_key
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.settings import settings
+from orchestrator.config.settings import config_fields
 from orchestrator.config.suggestions import quoted, unknown_setting
 from orchestrator.config.written_values import meant_value
 
@@ -63,7 +63,7 @@ def _message(place: tuple[int | str, ...], value: Any) -> str:
         place = place[:-1]
     shown = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in place).removeprefix(".")
     key = "".join("[]" if isinstance(part, int) else f".{part}" for part in place).removeprefix(".")
-    setting = settings().get(key)
+    setting = config_fields().get(key)
     if setting is None:
         return unknown_setting(shown)
     if value == "":

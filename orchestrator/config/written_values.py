@@ -11,7 +11,7 @@ from typing import Any
 from checkpoint.storage.written_paths import UnusableFolderError, file_url_path, meant_path
 from orchestrator.config.given import Verbatim
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.settings import Setting, settings
+from orchestrator.config.settings import Setting, config_fields
 from orchestrator.config.suggestions import quoted
 from orchestrator.data.config import NO_CORPUS
 
@@ -45,7 +45,7 @@ def meant_value(key: str, value: Any, *, is_own: bool = True) -> Any:
 
     is_own: whether this machine's user has written it. Only then are variables replaced.
     """
-    setting = settings().get(key)
+    setting = config_fields().get(key)
     is_own = is_own and not isinstance(value, Verbatim)
     if isinstance(value, list):
         return [_meant_entry(key, entry, is_own=is_own) for entry in value]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from orchestrator.config.settings import sections, settings
+from orchestrator.config.settings import sections, user_settings
 
 _LINE = re.compile(r"( *)([A-Za-z_][\w.]*)(.*)")
 _OPEN_VALUE = re.compile(r"\s*:\s*(&\S+\s*)?(#.*|[|>\[{].*)?")
@@ -19,7 +19,7 @@ _SEPARATORS = (
 
 def first_slip(text: str) -> str:
     """Return the line and the kind of the first slip at a known setting or section, or nothing."""
-    known = {*sections(), *settings(), *(key.rpartition(".")[2] for key in settings())}
+    known = {*sections(), *user_settings(), *(key.rpartition(".")[2] for key in user_settings())}
     section = ""
     depth = None
     inside = False
@@ -34,10 +34,10 @@ def first_slip(text: str) -> str:
         if inside and indent > (top if depth is None else depth):
             continue
         where = f"line {number}: {name}"
-        is_of_section = f"{section}.{name}" in settings()
+        is_of_section = f"{section}.{name}" in user_settings()
         if problem := next((problem for pattern, problem in _SEPARATORS if re.match(pattern, rest)), ""):
             return f"{where} {problem}; write `{name}:{'' if name in sections() and not is_of_section else ' value'}`"
-        if indent <= top and is_of_section and name not in {*sections(), *settings()}:
+        if indent <= top and is_of_section and name not in {*sections(), *user_settings()}:
             return f"{where} belongs to the section {section}; indent it"
         if indent > top and name in sections() and not is_of_section:
             return f"{where} is a section of its own; do not indent it"

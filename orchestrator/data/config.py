@@ -44,7 +44,7 @@ class MixedSource:
 
 
 @dataclass(frozen=True)
-class DataConfig:
+class DataSettings:
     """Corpus, tokenizer and validation split."""
 
     source: str = "stdlib"
@@ -72,10 +72,6 @@ class DataConfig:
     ignores it."""
     cache: str = ""
     """Folder for tokenised corpora. Empty: `tessera` in the user's cache folder."""
-    tokenizer_hash: str = ""
-    """Hash of the tokenizer, set by the launcher. A checkpoint can only be resumed with the same tokenizer."""
-    fingerprint: str = ""
-    """Hash of documents, tokens and samples, set by the launcher. With data of another hash, a run does not start."""
     tokenizer_revision: str = ""
     """Branch, tag or commit of a `data.tokenizer` of the Hub. Empty: its main branch, or `model.revision` for the
     model's own."""
@@ -89,8 +85,6 @@ class DataConfig:
     are plain text."""
     mix: list[MixedSource] = dataclasses.field(default_factory=list, hash=False)
     """Several sources with one tokenizer, in place of `data.source`: `[{source: a, weight: 3}, {source: b}]`."""
-    num_ids: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
-    """`model.vocab_size` for a source of token ids without a tokenizer, set by the launcher."""
     validation: str = ""
     """A separate source for validations, like `data.source`. No training data are held out then. The other sources
     leave out its files, and documents that are equal to one of its own."""
@@ -101,8 +95,6 @@ class DataConfig:
     """Put several conversations into each training sample, in place of padding. Each sees only itself. A step then has
     more of them. Pairs are never packed, nor the data of a resumed run that has begun without it. Some architectures
     ignore it. `train.objective=teach` packs by default."""
-    kept_tokens: str = ""
-    """A folder with a copy of the sources' token ids, which is read in their place. A club's host sets it."""
     share_mb: Annotated[float, Interval(ge=0, le=100_000), Unit("MB")] = 1000.0
     """The members of a club without `checkpoint.url` keep the tokens of a training run up to this size, so that it goes
     on while the host is off. With 0 they keep none, and only see them as they pass."""
@@ -113,25 +105,51 @@ class DataConfig:
     replay: str = ""
     """`train.objective=teach`: a source that the model has learned before, and is to keep. A club's host need not
     set it."""
-    splits: list[str] = dataclasses.field(default_factory=list, hash=False)
-    """The held-out samples of shards at a URL, set by the launcher."""
     urls_only: bool = False
     """Refuse a source on this machine that `tessera set` adds to the mix. `tessera join` sets it, except in a club."""
     id_type: Literal["auto", "uint8", "uint16", "uint32", "int32", "int64"] = "auto"
     """The type of token ids in a file without a header or index. `auto`: `uint16`, as nanoGPT writes them; a file that
     looks otherwise is refused."""
-    earlier_holdout: Annotated[float, Interval(ge=0, le=0.5)] = 0.0
-    """Set by a resume that adds `validation`: the fraction that stays held out, so that the samples stay the same."""
-    left_out: list[str] = dataclasses.field(default_factory=list, hash=False)
-    """The sources whose files and documents are not trained on: `validation`, and the files of `telemetry.eval_tasks`.
-    The launcher sets it."""
-    lengthens_rows: bool = dataclasses.field(default=False, compare=False)
-    """Says until the launcher has read the data that `train.seq_len` is not named, so conversations may raise it."""
 
     @property
     def is_here(self) -> bool:
         """Whether this site has data to read."""
         return self.source not in ("", NO_CORPUS)
+
+    @property
+    def named(self) -> str:
+        """The setting that names the data, with its value, for messages."""
+        if not self.mix or self.source == NO_CORPUS:
+            return f"data.source={self.source}"
+        return f"data.mix=[{', '.join(one.source for one in self.mix)}]"
+
+
+@dataclass(frozen=True, kw_only=True)
+class CorpusFacts:
+    """What the driver finds when it reads the data. With these, every machine draws the same samples, or is refused."""
+
+    fingerprint: str = ""
+    """The hash of documents, tokens and samples. With data of another hash, a run does not start."""
+    tokenizer_hash: str = ""
+    """The hash of the tokenizer. A checkpoint can only be resumed with the same one."""
+    num_ids: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
+    """`model.vocab_size`, for a source of token ids without a tokenizer."""
+    splits: list[str] = dataclasses.field(default_factory=list, hash=False)
+    """The held-out samples of shards at a URL, which would take each machine long to find."""
+    left_out: list[str] = dataclasses.field(default_factory=list, hash=False)
+    """The sources whose files and documents are not trained on: `validation`, and the files of
+    `telemetry.eval_tasks`."""
+    earlier_holdout: Annotated[float, Interval(ge=0, le=0.5)] = 0.0
+    """The fraction that stays held out after a resume has added `validation`, so that the samples stay the same."""
+    kept_tokens: str = ""
+    """A club's folder with a copy of the sources' token ids, which is read in their place."""
+    lengthens_rows: bool = dataclasses.field(default=False, compare=False)
+    """Whether conversations may still raise `train.seq_len`, because the user has not named it."""
+
+
+@dataclass(frozen=True)
+class DataConfig(CorpusFacts, DataSettings):
+    """The data of a run: their settings, and what the driver has found in them."""
 
     @property
     def sources_left_out(self) -> list[str]:
@@ -162,10 +180,3 @@ class DataConfig:
             return dataclasses.replace(self, source=names[0])
         mix = [dataclasses.replace(one, source=name) for one, name in zip(self.mix, names, strict=True)]
         return dataclasses.replace(self, mix=mix)
-
-    @property
-    def named(self) -> str:
-        """The setting that names the data, with its value, for messages."""
-        if not self.mix or self.source == NO_CORPUS:
-            return f"data.source={self.source}"
-        return f"data.mix=[{', '.join(one.source for one in self.mix)}]"

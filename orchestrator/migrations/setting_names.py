@@ -38,6 +38,8 @@ RETIRED = {
     "model.subspace": "every model learns in all channels",
 }
 """Key of a setting that is gone -> why nobody needs it. Stored configs and remembered commands still have it."""
+ONCE_DOCUMENTED = ("checkpoint.admission", "checkpoint.keepers")
+"""Values that a club resolves, but that earlier releases let its host write. She has to repeat her first config."""
 
 
 def with_new_names(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:

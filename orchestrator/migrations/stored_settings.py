@@ -34,6 +34,10 @@ _SHARED_AT_FIRST = {
 }
 ALWAYS_HASHED = frozenset(f"{part}.{name}" for part, names in _SHARED_AT_FIRST.items() for name in names.split())
 """The shared settings of ticket 1 and decisions file 2. Never add one."""
+_IN_EVERY_CONFIG = frozenset(
+    {"run_id", "model", "optimizer", "train", "data", "layout", "mesh", "emulate", "ray", "telemetry", "checkpoint"}
+    | {"faults", "churn"}
+)
 
 
 @cache
@@ -41,6 +45,14 @@ def omitted() -> Mapping[str, Any]:
     """Return what each setting means where it is left out, by keys such as `train.steps` or `data.mix[].weight`."""
     table = yaml.load(Path(__file__).with_name("omitted_settings.yaml").read_bytes(), yaml.CSafeLoader)
     return {f"{section}.{name}": value for section, values in table.items() for name, value in values.items()}
+
+
+def is_whole_config(nested: Mapping[str, Any]) -> bool:
+    """Whether Tessera has written these sections, as `--dry-run` and a report do, and not a person.
+
+    Up to 0.12.0, `--dry-run` also printed resolved values, and users have kept its output as their config files.
+    """
+    return nested.keys() >= _IN_EVERY_CONFIG
 
 
 def completed(stored: Mapping[str, Any], covers: Callable[[str], bool] = lambda key: True) -> dict[str, Any]:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import math
 import shlex
 from dataclasses import replace
 
+from orchestrator.config.inherited import plain_settings
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.settings import user_settings
 from orchestrator.config.sized_model import sized_model
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.worth.reached_loss import step_tokens
@@ -58,12 +59,6 @@ def _argument(value: object) -> str:
 
 def differing_settings(config: RunConfig, other: RunConfig) -> dict[str, str]:
     """Return the values of `other` that differ from the config's, by key, as a command line has them."""
-    found = {}
-    theirs = dataclasses.asdict(other)
-    for section, values in dataclasses.asdict(config).items():
-        if not isinstance(values, dict) or section not in RunConfig.__dataclass_fields__:
-            continue
-        for name, value in theirs[section].items():
-            if value != values[name]:
-                found[f"{section}.{name}"] = _argument(value)
-    return found
+    ours = plain_settings(config)
+    theirs = {key: value for key, value in plain_settings(other).items() if "." in key and key in user_settings()}
+    return {key: _argument(value) for key, value in theirs.items() if value != ours[key]}

@@ -37,7 +37,7 @@ def is_task_name(entry: str) -> bool:
 
 
 @dataclass(frozen=True)
-class TelemetryConfig:
+class TelemetrySettings:
     """Progress display, report, Ray metrics and wandb. An error in one of them does not interrupt training."""
 
     output: str = "outputs"
@@ -74,5 +74,11 @@ class TelemetryConfig:
         default_factory=list, hash=False, kw_only=True
     )
     """Steps, counted from 1, of which every rank records a torch.profiler trace into the report's folder."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TelemetryConfig(TelemetrySettings):
+    """The settings, and what keeps apart the reports of several runs that have one id."""
+
     folder_suffix: str = ""
-    """Follows the run id in the name of the report's folder. A club gives one to each run after its first."""
+    """What follows the run id in the name of the report's folder. A club gives one to each run after its first."""

@@ -15,7 +15,7 @@ import tessera.testing
 from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.generation import load_model
 from orchestrator.artifacts.export.saved_model import open_saved_model
-from orchestrator.config.loading import as_yaml, config_hash, from_yaml, load
+from orchestrator.config.loading import as_yaml, config_hash, from_yaml
 from orchestrator.planning.command import make_plan, plan_json
 from orchestrator.planning.traffic_settings import loss_costs
 from orchestrator.run.preparation.method_notes import method_notes
@@ -27,6 +27,7 @@ from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import partition, trained_parameters
 from tessera import registry
 from tessera.own_parts import with_parts
+from tests.orchestrator.config.resolved import load_resolved
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 WIDTH = 48
@@ -49,7 +50,7 @@ def examples(register):
 
 
 def configured(*settings):
-    return with_parts(load(None, settings, layers=[TINY]))
+    return with_parts(load_resolved(None, settings, layers=[TINY]))
 
 
 def codec_of(encode, decode=lambda self, x, *rest: x.float(), **members):

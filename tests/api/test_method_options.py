@@ -16,6 +16,7 @@ from orchestrator.config.given import verbatim
 from orchestrator.config.loading import as_dict, as_yaml, config_hash, from_yaml, load
 from orchestrator.config.run_config import ConfigError
 from tessera.api import _settings
+from tests.orchestrator.config.resolved import load_resolved
 
 NAMED = [
     *("optimizer.name=own", "optimizer.source_hash=0", "codec.name=own", "codec.source_hash=0"),
@@ -51,22 +52,22 @@ def test_the_command_line_a_file_and_a_variable_give_the_same_values(key, tmp_pa
     section, name = key.split(".")
     (tmp_path / "run.yaml").write_text(f"{section}:\n  {name}: {TEXT}\n")
     monkeypatch.setenv("OPTIONS", TEXT)
-    assert options(load(None, [*NAMED, f"{key}={TEXT}"]), key) == same(MEANT)
-    assert options(load(str(tmp_path / "run.yaml"), NAMED), key) == same(MEANT)
-    assert options(load(None, [*NAMED, f"{key}=${{oc.env:OPTIONS}}"]), key) == same(MEANT)
+    assert options(load_resolved(None, [*NAMED, f"{key}={TEXT}"]), key) == same(MEANT)
+    assert options(load_resolved(str(tmp_path / "run.yaml"), NAMED), key) == same(MEANT)
+    assert options(load_resolved(None, [*NAMED, f"{key}=${{oc.env:OPTIONS}}"]), key) == same(MEANT)
 
 
 @pytest.mark.parametrize("reference", ["'${oc.env:FLAG}'", "${oc.env:FLAG}"])
 def test_a_variable_for_one_option_is_read_and_leaves_the_others_as_they_are(reference, monkeypatch):
     monkeypatch.setenv("FLAG", "False")
-    config = load(None, [*NAMED, f"optimizer.options={{flag: {reference}, text: '1', rate: .5}}"])
+    config = load_resolved(None, [*NAMED, f"optimizer.options={{flag: {reference}, text: '1', rate: .5}}"])
     assert options(config) == same({"flag": False, "text": "1", "rate": 0.5})
 
 
 def test_pythons_values_stay_as_they_are_also_beside_a_reference():
     given = TEXTS | MEANT | {"steps": "${train.steps}"}
     layers = _settings({"optimizer.options": given, "train.steps": 7}, ())["layers"]
-    assert options(load(None, NAMED, layers=layers)) == same(given | {"steps": 7})
+    assert options(load_resolved(None, NAMED, layers=layers)) == same(given | {"steps": 7})
 
 
 def test_a_key_that_would_become_a_text_is_refused_in_python():
@@ -90,13 +91,13 @@ def test_a_key_that_would_become_a_text_is_refused_in_python():
 )
 def test_what_could_mean_two_things_is_refused_by_its_name(text, sentence):
     with pytest.raises(ConfigError, match=sentence):
-        load(None, [*NAMED, f"optimizer.options={text}"])
+        load_resolved(None, [*NAMED, f"optimizer.options={text}"])
 
 
 def test_a_tuple_on_a_line_of_its_own_is_refused_too(tmp_path):
     (tmp_path / "run.yaml").write_text("optimizer:\n  options:\n    betas: (0.9, 0.95)\n")
     with pytest.raises(ConfigError, match=r"optimizer\.options\.betas"):
-        load(str(tmp_path / "run.yaml"), NAMED)
+        load_resolved(str(tmp_path / "run.yaml"), NAMED)
 
 
 def test_deepspeeds_word_none_stays_a_text():
@@ -106,14 +107,14 @@ def test_deepspeeds_word_none_stays_a_text():
 
 def test_options_come_back_from_all_that_stores_them(tmp_path):
     given = TEXTS | MEANT
-    config = load(None, NAMED, layers=[{"optimizer.options": given}])
+    config = load_resolved(None, NAMED, layers=[{"optimizer.options": given}])
     (tmp_path / "printed.yaml").write_text(as_yaml(config))
     remember_command(tmp_path, ["host"], {"optimizer.options": given})
     restored = [
         from_yaml(as_yaml(config)),
         load(str(tmp_path / "printed.yaml")),
-        load(layers=[verbatim(as_dict(config))]),
-        load(None, NAMED, layers=[_stored_settings(tmp_path / HOST_CONFIG)]),
+        load(stored=[verbatim(as_dict(config))]),
+        load_resolved(None, NAMED, stored=[_stored_settings(tmp_path / HOST_CONFIG)]),
     ]
     assert [options(one) for one in restored] == [same(given)] * 4
     assert config_hash(restored[0]) == config_hash(config)

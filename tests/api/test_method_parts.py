@@ -8,7 +8,7 @@ import pytest
 
 import tessera
 from orchestrator.cli.main import main
-from orchestrator.config.loading import config_hash, load
+from orchestrator.config.loading import config_hash
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining import system
 from orchestrator.run.joining.ticket_config import joining_config, prepare
@@ -16,6 +16,7 @@ from orchestrator.run.participants.tickets import Ticket
 from sharding import parts
 from sharding.codec_ends import CodecEnds
 from tessera import consent, registry
+from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.run.test_tickets import GIVEN, issue, network, state_home  # noqa: F401 (fixtures)
 
 KINDS = sorted(parts.BUILT_IN)
@@ -68,7 +69,7 @@ def run(package):
         *("codec.description={rounding: dense}", "optimizer.name=my_optimizer", f"optimizer.source_hash={optimizer}"),
         *("averaging.interval=2", "averaging.outer_optimizer=my_outer_optimizer", f"averaging.outer_hash={outer}"),
     ]
-    return load(None, [*GIVEN, *settings])
+    return load_resolved(None, [*GIVEN, *settings])
 
 
 def test_a_ticket_has_names_hashes_and_options(run, tmp_path):
@@ -95,7 +96,7 @@ def test_each_part_needs_consent_and_the_same_source(run, package, tmp_path, cap
 
 def test_a_codec_that_only_the_model_names_needs_consent_too(run, tmp_path):
     ends = CodecEnds("my_codec", run.codec.source_hash, {}, 8, (0,), (1,), (1,))
-    hidden = load(None, GIVEN)
+    hidden = load_resolved(None, GIVEN)
     hidden = dataclasses.replace(hidden, model=dataclasses.replace(hidden.model, codec_ends=ends.as_text()))
     with pytest.raises(ValueError, match="add --allow-part my_codec"):
         consent.check_parts(hidden.custom_parts, tmp_path, "", PlainConsole(file=io.StringIO()))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.cli.main import main
-from orchestrator.config.loading import config_hash, load
+from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining import system
@@ -18,6 +18,7 @@ from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.tickets import Ticket
 from sharding.parts import PartError, find_part, load_part
 from tessera import consent
+from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.run.test_tickets import GIVEN, issue, network, state_home  # noqa: F401 (fixtures)
 
 
@@ -40,7 +41,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def run(package: Path) -> RunConfig:
     block = ["model.block=moe", f"model.block_hash={find_part('block', 'moe').source_hash}", "model.block_sizes=[9999]"]
-    return load(
+    return load_resolved(
         None, [*GIVEN, *block, "model.block_options={experts: 8, router: {noise: false}}", "layout.max_model_share=1"]
     )
 

@@ -5,13 +5,14 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from orchestrator.config.loading import as_yaml, config_hash, from_yaml, load, shared_values
-from orchestrator.config.settings import settings
+from orchestrator.config.loading import as_yaml, config_hash, from_yaml, shared_values
+from orchestrator.config.settings import config_fields
 from orchestrator.migrations.setting_names import RETIRED
 from orchestrator.migrations.stored_settings import ALWAYS_HASHED, as_hashed, completed_sections, omitted
 from orchestrator.run.participants.run_settings import flat, shared_meaning, shared_settings
 from orchestrator.telemetry.ledger.cuts import is_same_training
 from orchestrator.telemetry.ledger.ledger_file import read_ledger
+from tests.orchestrator.config.resolved import load_resolved
 from tests.releases.conftest import FOLDER
 
 WIDE = [
@@ -67,7 +68,7 @@ WIDE_TICKET = {
     [([], "988296e6e1ab8bbbda99a3b9f678af8a", DEFAULT_TICKET), (WIDE, "8c93d5ff67482a335f07b09859ff55d5", WIDE_TICKET)],
 )
 def test_hash_and_ticket_are_those_of_the_release(overrides, hashed, ticket):
-    config = load(
+    config = load_resolved(
         None, overrides, defaults={key: one for key, one in shared_meaning({}).items() if "model." not in key}
     )
     assert config_hash(config) == hashed
@@ -75,9 +76,9 @@ def test_hash_and_ticket_are_those_of_the_release(overrides, hashed, ticket):
 
 
 def test_every_setting_has_a_meaning_for_its_omission():
-    lacking = {key for key in settings() if "." in key} - omitted().keys()
+    lacking = {key for key in config_fields() if "." in key} - omitted().keys()
     assert not lacking, "Add to orchestrator/migrations/omitted_settings.yaml what Tessera did without these."
-    assert ALWAYS_HASHED <= omitted().keys() <= settings().keys() | RETIRED.keys()
+    assert ALWAYS_HASHED <= omitted().keys() <= config_fields().keys() | RETIRED.keys()
 
 
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*/defaults.yaml")), ids=lambda path: path.parent.name)

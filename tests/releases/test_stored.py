@@ -45,6 +45,7 @@ from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from orchestrator.telemetry.report.report import Report
+from tests.orchestrator.config.resolved import load_resolved
 from tests.releases.conftest import FOLDER, only
 from tests.sharding.support.engines import build_engine
 
@@ -136,7 +137,8 @@ def test_format_1_is_compared_with_the_settings_and_data_of_the_run(release: Pat
         resolved(RESUME, "model.hidden_size=64")
     with pytest.raises(ConfigError, match=r"set data\.tokenizer=bytes"):
         resolved(RESUME, "data.tokenizer=bpe")
-    assert resolved(RESUME, "data.fingerprint=90920406c5761c1a030b015e1326ab06").checkpoint.first_sample == 24
+    stored = load_resolved("run.yaml", [RESUME, "data.fingerprint=90920406c5761c1a030b015e1326ab06"])
+    assert resolve_checkpoint(resolve_config(with_absolute_paths(stored))).checkpoint.first_sample == 24
     (release / "corpus.txt").write_text("Another text. " * 500)
     events: list = []
     assert resolved(RESUME, events=events).checkpoint.first_sample == 24

@@ -33,7 +33,7 @@ from orchestrator.config.loading import command_defaults, load, plain_values, wr
 from orchestrator.config.pretrained import CHANGEABLE
 from orchestrator.config.resolution import resolved_early
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.settings import settings
+from orchestrator.config.settings import config_fields
 from orchestrator.config.started_model import CHOSEN
 from orchestrator.config.validation import typed
 from orchestrator.config.written_values import written_paths
@@ -90,7 +90,7 @@ def load_for(
         if inherited:
             inherited = _continued(with_places(inherited, url), written, url)
             break
-    chosen = {key for key, value in inherited.items() if value != settings()[key].default}
+    chosen = {key for key, value in inherited.items() if value != config_fields()[key].default}
     defaults = command_defaults(command, {*written, *chosen}) | verbatim(_followed(follows, written) | inherited)
     if asked.resume:
         defaults["checkpoint.named"] = sorted(written)
@@ -123,7 +123,7 @@ def _stored(manifest: Manifest) -> Given:
     """Return those of a checkpoint's settings that this release has, by keys."""
     saved = saved_settings(manifest)
     found = {f"{section}.{name}": value for section, values in saved.items() for name, value in values.items()}
-    return {key: value for key, value in found.items() if key in settings()}
+    return {key: value for key, value in found.items() if key in config_fields()}
 
 
 def _continued(stored: Given, written: Given, url: str) -> Given:

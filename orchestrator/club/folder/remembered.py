@@ -20,7 +20,7 @@ from orchestrator.club.folder.host_record import FILE, HOST_FILES, is_stray
 from orchestrator.club.folder.lab_seats import free_seat
 from orchestrator.club.folder.stored_state import COMMAND, HOST_CONFIG
 from orchestrator.config.entry_changes import EntryChanges
-from orchestrator.config.given import from_argument, from_mapping
+from orchestrator.config.given import from_argument, from_stored
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.yaml_text import read_config_file, read_yaml_text
 from orchestrator.migrations.setting_names import RETIRED
@@ -41,7 +41,7 @@ def remember_files(folder: Path, from_files: Mapping[str, Any]) -> None:
 def _stored_settings(path: Path) -> dict[str, Any]:
     """Return the settings that PyYAML has written, with the types that it has given to options."""
     read_config_file(str(path))  # it says what is wrong with a damaged file
-    stored = from_mapping(yaml.safe_load(read_yaml_text(path)), f"The config file {path}")
+    stored = from_stored(yaml.safe_load(read_yaml_text(path)), f"The config file {path}")
     return {key: value for key, value in stored.items() if key not in RETIRED}
 
 

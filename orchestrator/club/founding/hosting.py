@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -47,13 +47,12 @@ from orchestrator.club.network.port import relay_line
 from orchestrator.club.switching.cuts import has_cuts
 from orchestrator.club.system import SYSTEM, System
 from orchestrator.club.tickets import hosted_ticket
-from orchestrator.config.loading import as_settings
+from orchestrator.config.loading import chosen_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.local.join_lock import only_join
-from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.telemetry.incidents.incident import names
 
@@ -106,7 +105,7 @@ def invite_labs(
     with only_join(training.folder):
         _checked_standing(config, training)
         training = _remembered(config, training, options, given, system)
-        own_settings = _own_settings(config, given)
+        own_settings = chosen_values(config, given)
         of_lab = [f"{key}={json.dumps(value)}" for key, value in own_settings.items() if key.startswith(OF_A_LAB)]
         further = lab_tickets(training, own, use_by, config)
         identities = [training.identity(), *(prepare_box(ticket, of_lab) for ticket in further[: len(own.boxes) - 1])]
@@ -173,10 +172,6 @@ def stored_declaration(training: Training, lab: str) -> Path:
     return training.folder / DECLARED / f"{person_group(lab)}.json"
 
 
-def _own_settings(config: RunConfig, given: frozenset[str]) -> Mapping[str, Any]:
-    return {key: value for key, value in flat(as_settings(config)) if key in given}
-
-
 def _checked_standing(config: RunConfig, training: Training) -> StoredState:
     """Return what the host's folder says. Raises ConfigError if the club cannot be founded any more."""
     folder = training.folder
@@ -197,7 +192,7 @@ def _remembered(
     training = replace(training, contacts=(system.fixed_address(training),), asked=asked_settings(config))
     training.identity()
     training.save()
-    remember_command(training.folder, ["host"], _own_settings(config, given))
+    remember_command(training.folder, ["host"], chosen_values(config, given))
     if options.from_files is not None:
         remember_files(training.folder, options.from_files)
     return training
@@ -295,7 +290,7 @@ def _founding(
     """Return the stored notice for these declarations, after making it if something has changed."""
     wish = wish_of(config, replace(options, name=training.name))
     inputs = [wish.settings, wish.text, training.meeting_places, [_as_hashed(lab) for lab in declared]]
-    own_settings = _own_settings(config, given)
+    own_settings = chosen_values(config, given)
     inputs_hash = digest(json.dumps([*inputs, own_settings], sort_keys=True).encode())[:16]
     stored = standing.notice
     if stored is not None and stored.labs and stored.labs.declared == inputs_hash and not standing.is_given_up:

@@ -23,13 +23,13 @@ from orchestrator.club.people.governance import Governance, request_lines
 from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.club.succession import NEXT_OWNER, is_succeeded, make_host, only_take_over
 from orchestrator.club.system import System
-from orchestrator.config.loading import as_settings, plain_values
+from orchestrator.config.loading import chosen_values, plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.settings import RESULTS
+from orchestrator.config.settings import resolved_keys
 from orchestrator.config.sources import from_arguments
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.founding import founding_signature
-from orchestrator.run.participants.run_settings import flat, is_decided
+from orchestrator.run.participants.run_settings import is_decided
 
 
 def take_over_cuts(
@@ -99,8 +99,8 @@ def _keep_own_files(club: ClubFolder, training: Training, config: RunConfig, giv
     own = {key: value for key, value in (hosted.settings if hosted else {}).items() if not is_decided(key)}
     of_jobs = from_arguments(remembered_guest(folder, [])[1])
     own |= plain_values(of_jobs, list(of_jobs))
-    own |= {key: value for key, value in flat(as_settings(config)) if key in given}
-    left_out = RESULTS | (SOURCES if SOURCES & own.keys() else set())
+    own |= chosen_values(config, given)
+    left_out = resolved_keys() | (SOURCES if SOURCES & own.keys() else set())
     shared = {key: value for key, value in club.notice.settings.items() if key.startswith("data.")}
     remember_settings(
         folder, {key: one for key, one in shared.items() if key not in left_out and one != NO_CORPUS} | own

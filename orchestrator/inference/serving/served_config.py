@@ -94,7 +94,7 @@ def served_config(
         layer = {"model": {**named, "lora_rank": 0}, "train": train, "checkpoint": NO_RESUME}
     if "layout.replicas" not in given and not given.get("mesh.invitation_dir"):  # `invite` has the usual default
         layer.setdefault("layout", {})["replicas"] = 1
-    config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], layers=[verbatim(layer)])
+    config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], stored=[verbatim(layer)])
     config = dataclasses.replace(config, serve=with_codec(config.serve, trained_with))
     if config.site.starts_all:  # a training run's config may have holders, for which there is nothing to do here
         config = dataclasses.replace(config, layout=dataclasses.replace(config.layout, holders=0))

@@ -88,7 +88,7 @@ def arms_of(config: RunConfig, scale: Scale, *, with_frozen: bool = False) -> li
 
     def arm(role: Role, label: str, *changes: dict[str, Any], width: int = 0, layers: int = 0) -> Arm:
         plain = _plain(config, scale, width or scale.width, layers or scale.layers)
-        return Arm(role, label, with_custom_codec(load(layers=[plain, *changes])))
+        return Arm(role, label, with_custom_codec(load(stored=[plain, *changes])))
 
     last_stage = scale.layers // scale.stages
     narrower = multiple_of_8(0.7 * scale.width)
@@ -153,7 +153,7 @@ def tried_config(settings: Mapping[str, str]) -> RunConfig:
 def boundaries_arm(config: RunConfig, scale: Scale) -> Arm:
     """Return the training with the run's codec, and with exact averages."""
     plain = _plain(config, scale, scale.width, scale.layers)
-    small = with_custom_codec(load(layers=[plain, _boundaries(config, scale)]))
+    small = with_custom_codec(load(stored=[plain, _boundaries(config, scale)]))
     return Arm(Role.BOUNDARIES, "the boundaries", small)
 
 

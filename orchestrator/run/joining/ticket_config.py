@@ -144,15 +144,21 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     placeless = {key: value for key, value in ticket.settings.items() if key not in (URL, RESUME)}
     shared = verbatim(with_own_source(placeless, own, ticket.data.tokenizer_hash))
     given = [f"telemetry.output={REPORTS}/{ticket.name}", f"mesh.advertise={NOWHERE}", *settings]
-    given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
-    site = {"has_ticket": True, "participants": [ticket.name], "contacts": [one for _, one in ticket.addresses]}
+    given += [f"mesh.invitation_dir={folder}"]
+    site = {
+        "joins": True,
+        "has_ticket": True,
+        "trusted_decision": ticket.decision,
+        "participants": [ticket.name],
+        "contacts": [address for _, address in ticket.addresses],
+    }
     install_needed(ticket.settings)
     ticket.s3.adopt()
     defaults = verbatim({**shared_meaning({}), "run_id": ticket.run_id})  # this machine's settings may refer to the id
     if ticket.adapts:
         defaults["local.dtype"] = "auto"
         defaults["local.compile"] = "auto"
-    config = load(None, given, layers=[shared, verbatim({"mesh": site})], defaults=defaults)
+    config = load(None, given, stored=[shared, verbatim({"mesh": site})], defaults=defaults)
     config = dataclasses.replace(config, local=dataclasses.replace(config.local, **ranks))
     use_proxy(config.mesh.proxy)
     if ticket.adapts or ticket.is_hosted:

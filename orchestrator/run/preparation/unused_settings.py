@@ -14,7 +14,7 @@ from actors.run_events.settings import SettingNotApplied
 from orchestrator.config.local_checks import variants
 from orchestrator.config.rotary import FROM_A_LENGTH
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.settings import settings, user_settings
+from orchestrator.config.settings import config_fields, user_settings
 from orchestrator.data.config import STANDARD_LIBRARY
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.run.participants.run_settings import is_decided
@@ -71,7 +71,7 @@ def unused_in_serving(arguments: Mapping[str, object]) -> Notes:
 def _unused(config: RunConfig, reason: str, *keys: str) -> Notes:
     for key in keys:
         value = attrgetter(key)(config)
-        if value != settings()[key].default:
+        if value != config_fields()[key].default:
             yield SettingNotApplied.of(key, shareable(value), reason)
 
 

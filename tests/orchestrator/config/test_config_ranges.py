@@ -11,6 +11,7 @@ import pytest
 from actors.interface.overrides import settings_of
 from orchestrator.config.loading import as_dict, as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError
+from tests.orchestrator.config.resolved import load_resolved
 
 
 def refused(*overrides: str) -> str:
@@ -191,18 +192,20 @@ LOCAL = [
 
 @pytest.mark.parametrize("setting", SHARED)
 def test_settings_that_decide_the_parameters_are_shared(setting: str) -> None:
-    assert config_hash(load(None, [setting])) != config_hash(BASE)
+    assert config_hash(load_resolved(None, [setting])) != config_hash(BASE)
 
 
 @pytest.mark.parametrize("setting", LOCAL)
 def test_settings_of_one_participant_or_site_are_not_shared(setting: str) -> None:
-    assert config_hash(load(None, [setting])) == config_hash(BASE)
+    assert config_hash(load_resolved(None, [setting])) == config_hash(BASE)
     assert len(config_hash(BASE)) == 32
 
 
 @pytest.mark.parametrize("setting", ["data.source=/x", "data.tokenizer=/x", "data.field=x", "data.vocab_size=9999"])
 def test_with_a_fingerprint_sites_may_have_their_data_anywhere(setting: str) -> None:
-    assert config_hash(load(None, [setting, "data.fingerprint=f"])) == config_hash(load(None, ["data.fingerprint=f"]))
+    assert config_hash(load_resolved(None, [setting, "data.fingerprint=f"])) == config_hash(
+        load_resolved(None, ["data.fingerprint=f"])
+    )
 
 
 def test_a_config_written_as_yaml_reads_back_equal(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from orchestrator.cli.main import main
 from orchestrator.config.explanation import markdown_page
+from orchestrator.config.loading import as_yaml, from_yaml, load
 from orchestrator.config.settings import sections, user_settings
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "config.md"
@@ -56,5 +57,5 @@ def test_what_a_start_finds_out_is_no_setting_but_a_stored_config_keeps_it(capsy
     assert main(["config"]) == main(["config", "--markdown"]) == main(["simulate", "--dry-run"]) == 0
     shown = capsys.readouterr().out
     assert not [name for name in ("fingerprint", "tokenizer_hash", "first_sample", "first_timeline") if name in shown]
-    assert main(["simulate", "--dry-run", "checkpoint.first_sample=7"]) == 0
-    assert "first_sample: 7" in capsys.readouterr().out
+    stored = load(stored=[{"checkpoint.first_sample": 7}])
+    assert from_yaml(as_yaml(stored)).checkpoint.first_sample == 7

@@ -11,7 +11,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.settings import settings
+from orchestrator.config.settings import user_settings
 
 SPECIAL = [
     "*",
@@ -33,7 +33,9 @@ SPECIAL = [
     "${x}",
     "a=b",
 ]
-TEXTS = [key for key, found in settings().items() if found.value_type is str and not found.choices and "[]" not in key]
+TEXTS = [
+    key for key, found in user_settings().items() if found.value_type is str and not found.choices and "[]" not in key
+]
 
 
 def refused(path: Path | None, *arguments: str) -> str:

@@ -8,10 +8,11 @@ import pytest
 
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.settings import Setting, settings
+from orchestrator.config.settings import Setting, config_fields
 from sharding.plan.presets import PRESETS
+from tests.orchestrator.config.resolved import load_resolved
 
-NUMBERS = [setting for setting in settings().values() if setting.value_type in (int, float)]
+NUMBERS = [setting for setting in config_fields().values() if setting.value_type in (int, float)]
 NEEDS = {"optimizer.decay_start": ["optimizer.schedule=wsd"]}
 STRANGE = [
     "nan",
@@ -63,7 +64,7 @@ def test_a_number_is_inside_its_range_or_refused_with_key_value_and_range(settin
     name = setting.key.split("[].")[-1]
     for value in STRANGE:
         try:
-            config = load(None, [argument(setting, value), *NEEDS.get(setting.key, ())])
+            config = load_resolved(None, [argument(setting, value), *NEEDS.get(setting.key, ())])
         except ConfigError as error:
             message = str(error)
             assert "\n" not in message and len(message) < 300
@@ -84,4 +85,4 @@ def test_a_number_is_inside_its_range_or_refused_with_key_value_and_range(settin
 def test_every_preset_is_inside_the_ranges() -> None:
     for preset, values in PRESETS.items():
         load(None, [f"model.preset={preset}"])
-        assert all(is_inside(settings()[f"model.{name}"], value) for name, value in values.items())  # type: ignore[arg-type]
+        assert all(is_inside(config_fields()[f"model.{name}"], value) for name, value in values.items())  # type: ignore[arg-type]

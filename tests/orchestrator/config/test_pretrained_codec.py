@@ -9,6 +9,7 @@ from checkpoint.format.names import CheckpointId
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.checkpoints.calibration import with_calibration
+from tests.orchestrator.config.resolved import load_resolved
 from tests.sharding.pretrained.models import save_model
 
 
@@ -51,9 +52,9 @@ def test_a_ratio_that_would_destroy_pretrained_weights_is_refused(settings, chos
 )
 def test_a_run_that_resumes_calibrates_again_only_for_other_boundaries_or_data(settings, commit, changes, calibrating):
     settings = [*settings, "codec.name=transform", "codec.ratio=8", "codec.calibration_tokens=20000"]
-    saved = as_yaml(load(None, settings), for_sharing=True)
+    saved = as_yaml(load_resolved(None, settings), for_sharing=True)
     manifest = Manifest(CheckpointId(0, commit), "run", 0, (), saved, data_position={"fingerprint": "data"})
-    resumed = with_calibration(load(None, [*settings, *changes]), manifest)
+    resumed = with_calibration(load_resolved(None, [*settings, *changes]), manifest)
     assert resumed.codec_steps.calibrating == calibrating
     assert resumed.total_steps == resumed.train.steps + len(calibrating)
 

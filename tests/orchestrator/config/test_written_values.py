@@ -5,7 +5,7 @@ import pytest
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import as_yaml, from_yaml, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.settings import settings
+from orchestrator.config.settings import config_fields
 from orchestrator.config.suggestions import OTHER_NAMES
 from orchestrator.planning.machines.participants_file import read_participants
 
@@ -70,7 +70,7 @@ def test_an_unclear_setting_is_refused_with_its_cause(setting, cause):
 
 def test_whole_numbers_may_have_an_exponent_and_other_names_lead_to_settings():
     assert [load(None, [f"train.steps={text}"]).train.steps for text in ("1e4", "2.5E3", "20.0")] == [10_000, 2500, 20]
-    assert set(OTHER_NAMES.values()) <= set(settings())
+    assert set(OTHER_NAMES.values()) <= set(config_fields())
 
 
 def test_settings_from_elsewhere_expand_nothing():

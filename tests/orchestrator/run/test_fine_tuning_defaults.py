@@ -22,6 +22,7 @@ from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.preparation.pretrained_start import pinned
 from orchestrator.run.preparation.resolve import resolve_data
 from tests.integration.tuning import write_base
+from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.data.stored.corpora import write_rows
 from tests.orchestrator.run.checkpoints.test_changed_settings import save
 
@@ -98,9 +99,9 @@ def test_a_lesson_of_three_lines_is_that_of_the_shipped_club():
 
 
 def test_a_later_host_of_a_club_gets_the_defaults_of_the_first():
-    first = load(None, [*LAYOUT, BASE, TEACH, "mesh.hosted=true"])
+    first = load_resolved(None, [*LAYOUT, BASE, TEACH, "mesh.hosted=true"])
     model = {f"model.{name}": value for name, value in vars(pinned(first).model).items()}
-    later = load(None, [*LAYOUT, TEACH, "mesh.hosted=true"], layers=[model])
+    later = load_resolved(None, [*LAYOUT, TEACH, "mesh.hosted=true"], stored=[model])
     assert (later.optimizer, later.train, later.data.ordinary) == (first.optimizer, first.train, first.data.ordinary)
 
 

@@ -18,6 +18,7 @@ from orchestrator.planning.averaging_advice import _advice
 from orchestrator.run.control.kept_changes import ChangeJournal, ChangeKeeper, signed_order
 from orchestrator.run.control.setting_orders import given_values
 from sharding.plan.steering import Change, History
+from tests.orchestrator.config.resolved import load_resolved
 
 SETTINGS = ["run_id=lab", "train.steps=60000", "optimizer.schedule=wsd", "optimizer.lr=3e-4"]
 SETTINGS += ["optimizer.min_lr_ratio=0", "checkpoint.url=memory://lab", "checkpoint.resume=memory://lab"]
@@ -40,7 +41,7 @@ class Lab:
         patch.setattr(command, "give_order", self._give)
 
     def start(self, commit, *edits, saved=None):
-        config = load(None, [*SETTINGS, *edits])
+        config = load_resolved(None, [*SETTINGS, *edits])
         resumed = {"resume_commit": commit, "resume_timeline": 0, "resumed_changes": History(saved or {}).to_text()}
         self.config = replace(config, checkpoint=replace(config.checkpoint, **resumed)) if commit else config
         self.starts += 1

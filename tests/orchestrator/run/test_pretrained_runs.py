@@ -67,6 +67,8 @@ def test_a_ticket_has_no_folder_and_its_guest_has_the_settings_of_the_run_with_o
     with pytest.raises(ConfigError, match="is neither a folder of this machine nor a name on the Hub"):
         guest(given, "model.pretrained=./typo")
     with pytest.raises(ConfigError, match="is decided by the run"):
+        guest(given, "model.lora_rank=2")
+    with pytest.raises(ConfigError, match=r"Unknown setting model\.pretrained_hash"):
         guest(given, "model.pretrained_hash=abc")
 
 

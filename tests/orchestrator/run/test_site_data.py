@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.config.loading import config_hash, load
+from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.data.errors import DataError
@@ -20,6 +20,7 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
+from tests.orchestrator.config.resolved import load_resolved
 
 TEXT = "".join(f"Line {number} of a small corpus, déjà vu.\n" for number in range(200))
 ADDRESSES = ["203.0.113.5:7000", "203.0.113.6:7000"]
@@ -37,7 +38,7 @@ class Site:
     def config(self, *settings: str) -> RunConfig:
         """Return the run config with the paths of this site."""
         own = [f"data.source={self.folder}/corpus.txt", f"data.cache={self.folder}/cache", "train.seq_len=16"]
-        return load(
+        return load_resolved(
             None, ["run_id=r", "layout.stages=2", "layout.replicas=1", "layout.max_model_share=1", *own, *settings]
         )
 

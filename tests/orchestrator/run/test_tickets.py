@@ -20,7 +20,7 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
 from checkpoint.storage.s3 import S3Service
-from orchestrator.config.loading import as_yaml, config_hash, load
+from orchestrator.config.loading import as_yaml, config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.guest_store import shared_service
@@ -28,6 +28,7 @@ from orchestrator.run.participants.invitations import RunData, invited_specs, re
 from orchestrator.run.participants.pasted_ticket import PREFIX
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.tickets import Ticket
+from tests.orchestrator.config.resolved import load_resolved
 
 GIVEN = [
     "run_id=a-run",
@@ -58,7 +59,7 @@ def network(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def run() -> RunConfig:
-    return load(None, GIVEN)
+    return load_resolved(None, GIVEN)
 
 
 @pytest.fixture
@@ -99,7 +100,7 @@ def test_a_ticket_has_what_the_run_decides_and_nothing_of_the_owners_machine(run
     ("chosen", "codec"), [([], "quantized"), (["codec.name=dense"], "dense"), (["codec.ratio=16"], "transform")]
 )
 def test_a_joiner_has_the_codec_of_the_run(chosen: list[str], codec: str, tmp_path: Path) -> None:
-    ticket = issue(load(None, [*(one for one in GIVEN if not one.startswith("codec.")), *chosen]), tmp_path)
+    ticket = issue(load_resolved(None, [*(one for one in GIVEN if not one.startswith("codec.")), *chosen]), tmp_path)
     assert joining_config(ticket, prepare(ticket), []).codec.name == codec
 
 
@@ -227,7 +228,7 @@ def test_a_ticket_with_an_s3_url_brings_its_endpoint_and_region(ticket: Ticket, 
 )
 def test_guests_of_a_run_with_dtype_auto_get_it_and_most_cores(adapts, given, expected, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("orchestrator.config.home_threads.usable_cores", lambda: 8)
-    wide = issue(load(None, [*GIVEN, "model.hidden_size=768"]), tmp_path)
+    wide = issue(load_resolved(None, [*GIVEN, "model.hidden_size=768"]), tmp_path)
     ticket = Ticket.decode(dataclasses.replace(wide, adapts=adapts).encode())
     local = joining_config(ticket, prepare(ticket), given).local
     assert (local.dtype, local.threads) == expected

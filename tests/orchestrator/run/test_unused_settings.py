@@ -18,6 +18,7 @@ from orchestrator.run.preparation.replaced_settings import replaced_settings
 from orchestrator.run.preparation.resolve import founding_notes, resolve_config
 from orchestrator.run.preparation.unused_settings import unused_by_command, unused_in_serving, unused_settings
 from tests.orchestrator.club.homes import write_chats
+from tests.orchestrator.config.resolved import load_resolved
 
 KEPT = "checkpoint.url=kept"
 OPEN = "layout.reserved_stages=[-1]"
@@ -93,7 +94,7 @@ def own_folder(tmp_path, monkeypatch):
 
 
 def config_of(settings):
-    return load(None, [one.replace(":", ": ") if "{" in one else one for one in settings.split()])
+    return load_resolved(None, [one.replace(":", ": ") if "{" in one else one for one in settings.split()])
 
 
 def sentences(settings):

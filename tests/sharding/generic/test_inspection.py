@@ -135,11 +135,11 @@ def test_a_ticket_describes_the_model_and_names_its_version_of_transformers():
     write_model("gpt2")
     config = pinned(start("data.tokenizer=bytes"))
     ticket = shared_settings(as_yaml(config, for_sharing=True))
-    assert config_hash(load(layers=[ticket])) == config_hash(config)
+    assert config_hash(load(stored=[ticket])) == config_hash(config)
     with pytest.raises(ConfigError, match=r"pip install 'transformers==9.1.\*'"):
-        load(layers=[ticket | {"model.transformers_version": "9.1"}])
+        load(stored=[ticket | {"model.transformers_version": "9.1"}])
     with pytest.raises(ConfigError, match="damaged"):
-        load(layers=[ticket | {"model.architecture": ticket["model.architecture"][:-9]}])
+        load(stored=[ticket | {"model.architecture": ticket["model.architecture"][:-9]}])
     assert with_installed_transformers(replace(config.model, transformers_version="9.1")) == config.model
 
 

@@ -17,7 +17,7 @@ from checkpoint.part_writer import WriteSizes
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part
 from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
-from orchestrator.config.loading import as_yaml, load
+from orchestrator.config.loading import as_yaml
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.tokens.bpe import train_bpe
@@ -29,6 +29,7 @@ from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import Stage, build_stage, whole_model
 from sharding.plan.partition import partition
 from tests.checkpoint.support.small_checkpoint import whole
+from tests.orchestrator.config.resolved import load_resolved
 from tests.sharding.pretrained.models import save_model
 
 TEXT = "".join(f"The baker {number} hides a spoon in Zürich, 東京 or 🙂.\n" for number in range(200))
@@ -90,7 +91,7 @@ def train(*settings, steps=2, url="kept", run="a-run", seal=None) -> Run:
     """Train on random ids, and write the checkpoint of the last step with two writers for each stage."""
     Path("corpus.txt").write_text(TEXT)
     common = ("data.source=corpus.txt", "train.seq_len=24", "layout.stages=2", "layout.max_model_share=1")
-    config = resolve_data(with_absolute_paths(load(None, [*common, *settings])))
+    config = resolve_data(with_absolute_paths(load_resolved(None, [*common, *settings])))
     model, stages = whole_model(config.model, 0), partition(config.model, config.layout.stages)
     boundaries = build_boundaries(config.codec, config.model, len(stages))
     crossings = Crossings(model, stages, boundaries) if config.codec.name == "transform" else None

@@ -57,7 +57,7 @@ def test_an_adapter_is_continued(folder, settings):
     torch.testing.assert_close(run.logits(), theirs, atol=1e-4, rtol=0)
     torch.testing.assert_close(load_pretrained(folder).module(IDS), theirs, atol=1e-4, rtol=0)
     with pytest.raises(ValueError, match=r"name it in model\.adapter"):
-        pinned(load(layers=[shared_settings(as_yaml(run.config))]))
+        pinned(load(stored=[shared_settings(as_yaml(run.config))]))
 
 
 @pytest.mark.parametrize("how", ["model.frozen=int8", "model.implementation=auto", "model.implementation=transformers"])

@@ -31,6 +31,7 @@ from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.guest_store import store_settings, with_store_if_there
 from orchestrator.run.participants.invitations import read_founding, write_invitation
 from tests.checkpoint.support.small_checkpoint import save
+from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.run.test_invitations import HOMES, TWO
 from tests.orchestrator.run.test_tickets import issue, network  # noqa: F401
 
@@ -44,7 +45,7 @@ def own_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def resolved(*settings: str) -> RunConfig:
-    return resolve_checkpoint(load(None, [*TWO, "data.fingerprint=f", *settings]))
+    return resolve_checkpoint(load_resolved(None, [*TWO, "data.fingerprint=f", *settings]))
 
 
 @pytest.fixture
@@ -133,7 +134,7 @@ def test_a_site_starts_without_a_store_only_if_others_save_its_stages_or_its_run
 
     def start(*names):
         site = ["data.fingerprint=f", "mesh.invitation_dir=bundle", f"mesh.participants=[{','.join(names)}]"]
-        return with_store(load(None, [*replicas, *site]), print)
+        return with_store(load_resolved(None, [*replicas, *site]), print)
 
     for names in ([], [first[0]], [first[1], second[0]]):
         with pytest.raises(ConfigError, match=r"would not keep its model: set checkpoint\.url"):

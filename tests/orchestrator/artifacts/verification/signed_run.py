@@ -13,11 +13,12 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Identity, Owner
-from orchestrator.config.loading import as_dict, load, shared_values
+from orchestrator.config.loading import as_dict, shared_values
 from orchestrator.telemetry.ledger.genesis import Genesis, founding_text
 from orchestrator.telemetry.ledger.ledger_file import LedgerFile
 from orchestrator.telemetry.report.report import Report
 from tests.actors.steps.support.builders import commit_record
+from tests.orchestrator.config.resolved import load_resolved
 
 COUNTED = {"A": [0, 1, 2], "B": [3], "C": [0, 1], "D": [2, 3]}
 """A and B serve stage 0, C and D stage 1."""
@@ -53,7 +54,7 @@ class SignedRun:
         self.keys = {name: Identity.load_or_create(self.folder / name) for name in "ABCD"}
         self.owner = Owner.create(self.folder / "owner")
         usual = ["train.num_microbatches=4", "model.vocab_size=256", "layout.stages=2", "layout.max_model_share=1"]
-        self.config = replace(load(None, [*usual, *self.settings]), run_id=self.run_id)
+        self.config = replace(load_resolved(None, [*usual, *self.settings]), run_id=self.run_id)
         first = tuple(Voter(key.peer_id, 0, name, "ABCD".index(name) // 2) for name, key in self.keys.items())
         signature = self.owner.sign(founding_text(self.run_id, first)).hex()
         self.genesis = Genesis(self.run_id, first, self.owner.ca_pem.decode(), signature, shared_values(self.config))

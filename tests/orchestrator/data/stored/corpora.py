@@ -7,11 +7,11 @@ from pathlib import Path
 
 import numpy as np
 
-from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.data.samples.microbatches import FirstSample
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.shard_writer import write_shards
+from tests.orchestrator.config.resolved import load_resolved
 
 BPE = ["data.tokenizer=bpe", "data.vocab_size=300"]
 TEXTS = [{"text": f"Document {n}: " + "the quick brown fox, grün und 語. " * (1 + n % 7)} for n in range(200)]
@@ -25,7 +25,7 @@ def write_rows(name: str, rows: list[dict]) -> str:
 
 
 def configured(*settings: str):
-    return with_absolute_paths(load(None, [*SMALL, *settings]))
+    return with_absolute_paths(load_resolved(None, [*SMALL, *settings]))
 
 
 def write(url: str, *settings: str, source: str = "rows.jsonl", **options):

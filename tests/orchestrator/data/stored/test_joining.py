@@ -23,6 +23,7 @@ from orchestrator.run.joining.ticket_config import joining_config, prepare, with
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.format.text import loss_unit
+from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.data.stored.corpora import BPE, CHATS, TEXTS, configured, opened, samples, write, write_rows
 from tests.orchestrator.run.test_tickets import GIVEN, issue
 
@@ -50,7 +51,7 @@ def published(rows: list[dict], url: str, *settings: str) -> str:
 
 def joined(owner):
     """Return the samples of a machine that has only the settings of a ticket, and an empty cache."""
-    config = load(None, ["data.cache=elsewhere"], layers=[shared_settings_of(owner)])
+    config = load(None, ["data.cache=elsewhere"], stored=[shared_settings_of(owner)])
     config = with_corpus_if_there(config, None)
     return OpenTokens(config.data, config.train)()
 
@@ -122,7 +123,7 @@ def test_a_changed_mix_never_makes_a_contributor_read_its_own_disk(source: str, 
 
 def test_a_machine_with_a_ticket_reads_only_urls_whatever_the_ticket_says(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    ticket = issue(load(None, GIVEN), tmp_path)
+    ticket = issue(load_resolved(None, GIVEN), tmp_path)
     ticket = replace(ticket, settings=ticket.settings | {"data.urls_only": False})
     assert joining_config(ticket, prepare(ticket), []).data.urls_only
 

@@ -142,7 +142,7 @@ def test_a_store_that_hangs_or_fails_is_said_in_words_and_tried_again(remote: st
 def test_a_guest_and_an_export_get_data_and_tokenizer_from_the_url_alone(remote: str) -> None:
     owner = resolve_data(configured(f"data.source={remote}"))
     Path("rows.jsonl").unlink()
-    guest = with_corpus_if_there(load(None, layers=[shared_settings(as_yaml(owner))]), None)
+    guest = with_corpus_if_there(load(None, stored=[shared_settings(as_yaml(owner))]), None)
     assert resolve_data(guest).data == owner.data and owner.model.vocab_size == 300
     store = Store.open("checkpoints")
     assert load_tokenizer(store, owner.data).tokenizer.vocab_size == 300

@@ -13,7 +13,7 @@ from actors.shards.storage.part_saver import load_checkpoint
 from orchestrator.artifacts.export.generation import load_model
 from orchestrator.cli.main import main
 from orchestrator.config.given import verbatim
-from orchestrator.config.loading import load, shared_values
+from orchestrator.config.loading import shared_values
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import shared_settings
@@ -23,6 +23,7 @@ from sharding.model.sampling import GREEDY
 from tessera.own_parts import prepared
 from tests.orchestrator.artifacts.export.conftest import own_folders as own_folders
 from tests.orchestrator.artifacts.export.runs import SMALL, base_model, train
+from tests.orchestrator.config.resolved import load_resolved
 from tests.sharding.generation.pipeline import answers, serving_engines
 
 PROMPT = [5, 9, 200, 31, 7, 7, 64]
@@ -71,10 +72,10 @@ def test_a_model_of_transform_is_served_in_another_layout_without_its_corpus():
     assert (len(specs), config.run_id, config.checkpoint.url, max_context(specs[0])) == (3, "a-run-serve", "", 24)
     assert kept_channels(specs[0])
     assert answer_of(specs) == generated()
-    guest = load(
+    guest = load_resolved(
         None,
         [f"data.fingerprint='{config.data.fingerprint}'"],
-        layers=[verbatim(shared_settings(specs[0].config_text))],
+        stored=[verbatim(shared_settings(specs[0].config_text))],
     )
     assert shared_values(guest) == shared_values(config)
 

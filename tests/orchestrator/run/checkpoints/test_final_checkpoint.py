@@ -17,6 +17,7 @@ from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.checkpoints import final_checkpoint
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from tests.checkpoint.support.small_checkpoint import save, write
+from tests.orchestrator.config.resolved import load_resolved
 
 FAILED = CheckpointNotWritten(20, "no room")
 NO_ROOM = Event(0.0, FAILED.kind, "amber-bear", FAILED.sentence, FAILED.fields())
@@ -78,7 +79,7 @@ def test_a_diverged_final_checkpoint_is_named_as_such(tmp_path: Path, capsys: py
 
 
 def last_lines(capsys: pytest.CaptureFixture[str], *settings: str, events: Any = (), **how: Any) -> list[str]:
-    config = load(None, ["run_id=a-run", "train.steps=40", *settings])
+    config = load_resolved(None, ["run_id=a-run", "train.steps=40", *settings])
     assert show_checkpoint(config, events, console=PlainConsole(width=500), **{"finished": False, **how})
     return capsys.readouterr().out.splitlines()
 

@@ -19,7 +19,7 @@ from checkpoint.storage import claim_lease
 from checkpoint.storage.run_claims import RunClaim, write_claim
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import is_same_folder
-from orchestrator.config.loading import as_yaml, load
+from orchestrator.config.loading import as_yaml
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.console import PlainConsole
@@ -31,6 +31,7 @@ from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from tessera import runs
 from tests.checkpoint.support.small_checkpoint import save, write
+from tests.orchestrator.config.resolved import load_resolved
 
 pytestmark = pytest.mark.slow
 BASE = "run_id=job model.vocab_size=256 train.steps=100 data.fingerprint=text layout.max_model_share=1"
@@ -70,7 +71,7 @@ class Start:
 def configured(command):
     """Of a setting that is given twice, the last value counts."""
     settings = {word.partition("=")[0]: word for word in shlex.split(f"{BASE} {command}")}
-    return with_absolute_paths(load(None, list(settings.values())))
+    return with_absolute_paths(load_resolved(None, list(settings.values())))
 
 
 def start(command):

@@ -27,6 +27,7 @@ from orchestrator.run.cluster.machines import Machine, spread
 from orchestrator.run.doctor.machine import check_memory, check_processor
 from orchestrator.run.participants.specs import participant_spec
 from sharding.plan.memory import DRIVER
+from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.open_run.admission.test_service import free_ports, own_state, status_of  # noqa: F401
 from tests.orchestrator.open_run.contributor.test_role import FINISHED, Home, identity_in
 
@@ -62,7 +63,9 @@ class Pc(Home):
 
 @contextlib.contextmanager
 def door_of(name, *settings):
-    config = load(str(RUN_CONFIGS / name), ["run_id=lab", f"public.listen=127.0.0.1:{free_ports(1)[0]}", *settings])
+    config = load_resolved(
+        str(RUN_CONFIGS / name), ["run_id=lab", f"public.listen=127.0.0.1:{free_ports(1)[0]}", *settings]
+    )
     model = replace(config.model, vocab_size=config.model.vocab_size or 256, separator_id=0)
     config = replace(config, model=model, data=replace(config.data, source="none", fingerprint="0" * 32))
     service = DoorService(config, print)
