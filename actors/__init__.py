@@ -7,8 +7,7 @@ One training step, in the order in which to read it:
     steps/averaging/     the replicas of a stage all-reduce their gradients
     steps/consensus/     Paxos decides the commit, and all apply the update
 
-One served token: `participant/gateway_socket.py` takes the request, `serving/entry.py` chooses a replica of each stage,
-and `serving/replica.py` batches it for the shard. The last stage samples the token, and sends it to the first.
-
 The protocols are pure state machines. `participant/runtime.py` gives them events, and executes their effects.
+
+`inference/` and `club/` are extensions, which the other folders never import: see `participant/extension.py`.
 """

@@ -44,6 +44,7 @@ from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import DAY_S, Player
 from tests.worlds.life.story import Chapter, Life, Plan
 from tests.worlds.life.world import LifeWorld
+from tests.worlds.runtime.generating_shards import inference_of
 
 FILES = 3
 """New ones of each version."""
@@ -234,7 +235,7 @@ class AgingClub(Player):
             seconds += time.process_time() - began
             world.check()
         cost = world.sent - sent, seconds
-        if not all(one.runtime and one.runtime.serving for one in self.members):
+        if not all(inference_of(one.runtime) for one in self.members):
             raise RuntimeError(f"Not all members have started after {START_S:.0f} s.")
         self.until(self._serves, "version 1 answers")
         return cost

@@ -6,14 +6,15 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
-from actors.participant.storage.state_dir import removed_machines
+from actors.participant.checkpoints import RunCheckpoints
+from actors.participant.extension import ParticipantExtension, ParticipantParts
 from actors.run_events.base import RunEvent
 from actors.run_events.shares import AdmissionAwaited
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.core import events
+from actors.steps.core.setup import StepSetup
 from actors.steps.core.stage_assignment import stage_for, strengths
 from actors.steps.core.step_state import StepContext
 from checkpoint.admissions import Admissions, Applicant, spans_of, stored_applicants
@@ -29,22 +30,36 @@ CHANGE_S = 120.0
 """Another stage has to be the best for this long before it is asked for, since a trustee may be on the phone."""
 
 
-async def keep_out_removed(folder: Path, expel: Callable[[list[str]], None]) -> None:
-    """Pass on whom the log in a member's folder has removed, until the participant closes. It needs no host."""
-    known: list[str] = []
-    while True:
-        if (removed := removed_machines(folder)) != known:
-            expel(known := removed)
-        await asyncio.sleep(LOOK_S)
+class TrusteeAdmission(ParticipantExtension):
+    """Lets replicas hand out weights only to admitted machines, if the club's trustees admit newcomers."""
+
+    def __init__(self, parts: ParticipantParts) -> None:
+        self._parts = parts
+        self._admissions = Admissions(parts.spec.checkpoint)
+
+    def amend(self, setup: StepSetup) -> StepSetup:
+        """Let the step protocol ask the admissions."""
+        if not self._admissions.is_needed:
+            return setup
+        layers = setup.layers.layers
+        return replace(setup, admits=lambda peer, stage: self._admissions.admits(peer, layers([stage])))
+
+    def begin(self, spec: ParticipantSpec, context: StepContext, checkpoints: RunCheckpoints) -> None:
+        """Follow the admissions in the store."""
+        parts = self._parts
+        if self._admissions.is_needed:
+            driver = AdmissionDriver(
+                spec, self._admissions, context, parts.crypto.credential, parts.tell, parts.log.add
+            )
+            parts.spawn(driver.run())
 
 
 @dataclass(eq=False, repr=False)
 class AdmissionDriver:
     """Keeps a participant up to date on whom its club's trustees have admitted, and applies for this machine.
 
-    `ParticipantRuntime` runs `run` as a task if the club's trustees admit newcomers. It polls the store, and wakes the
-    step protocol when it finds new admissions. While this machine lacks one, it posts an application for the stage that
-    the run would give it, and shows the code that a trustee has to compare.
+    `run` polls the store, and wakes the step protocol when it finds new admissions. While this machine lacks one, it
+    posts an application for the stage that the run would give it, and shows the code that a trustee has to compare.
 
     It decides nothing: replicas ask their own `Admissions` before they hand out weights. A store that cannot be reached
     is tried again at the next look, and raises nothing.

@@ -6,11 +6,9 @@ import asyncio
 import secrets
 from collections.abc import Callable, Iterable
 
-from actors.inference.accounting.accounts import TICK_S, Accounts, AccountsNews, Crypto
+from actors.inference.accounting.accounts import TICK_S, Accounts, AccountsNews
 from actors.inference.accounting.key_list import KeyList
-from actors.interface.clock import Clock
-from actors.interface.spec import ParticipantSpec
-from actors.messaging.peer_links import PeerLinks
+from actors.participant.extension import ParticipantParts
 from actors.steps.core import effects, events
 
 
@@ -18,26 +16,18 @@ class AccountsDriver:
     """Everything runs in one event loop.
 
     Args:
-        spec: the participant.
-        peer_id: the participant's id.
-        crypto: signs for it.
-        peers: its links.
-        clock: of the process.
+        parts: of the participant.
         is_member: whether a peer id is in the committed view.
     """
 
-    def __init__(
-        self,
-        spec: ParticipantSpec,
-        peer_id: str,
-        crypto: Crypto,
-        peers: PeerLinks,
-        clock: Clock,
-        is_member: Callable[[str], bool],
-    ) -> None:
-        self._accounts = Accounts(spec.run_id, spec.config_hash, peer_id, secrets.token_hex(8), crypto, is_member)
-        self._peers = peers
-        self._now = clock.monotonic
+    def __init__(self, parts: ParticipantParts, is_member: Callable[[str], bool]) -> None:
+        spec = parts.spec
+        process = secrets.token_hex(8)
+        self._accounts = Accounts(
+            spec.run_id, spec.config_hash, parts.transport.peer_id, process, parts.crypto, is_member
+        )
+        self._peers = parts.peers
+        self._now = parts.clock.monotonic
 
     def handle(self, event: object) -> None:
         """Take any event of the participant."""

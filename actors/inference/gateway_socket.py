@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, cast
 
 import msgpack
+import ray
 
 from actors.inference.serving.events import Answered, Refused, Reply, Requested, StateRequested
 from actors.inference.serving.requests import Request
@@ -72,6 +73,11 @@ class GatewaySocket:
         self._secret = secrets.token_bytes(SECRET_BYTES)
         self._servers: dict[str, asyncio.Server] = {}
         self._opening = asyncio.Lock()
+
+    async def access_from(self, node: str) -> GatewayAccess:
+        """Listen for a gateway on this Ray node: on loopback if that is the participant's own. Raises OSError."""
+        is_here = node == ray.get_runtime_context().get_node_id()
+        return await self.access("127.0.0.1" if is_here else ray.util.get_node_ip_address())
 
     async def access(self, host: str) -> GatewayAccess:
         """Listen at an address of this machine. Raises OSError."""

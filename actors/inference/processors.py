@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import socket
-from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
 from sharding.limits import usable_cores
@@ -25,13 +23,9 @@ def serving_threads(spec: ParticipantSpec) -> int:
     return max(1, min(usable_cores(), useful) // spec.local.world_size)
 
 
-def shared_device(spec: ParticipantSpec) -> str:
+def shared_device(spec: ParticipantSpec, machine: str) -> str:
     """Return a name that is the same for participants that compete for a device; empty for one that has its own."""
     has_own_cores = not spec.needs.gpus and (not spec.serve.only or spec.serve.threads or spec.local.threads > 1)
-    if has_own_cores or spec.needs.gpus >= 1 or spec.emulate.tokens_per_s:
+    if not machine or has_own_cores or spec.needs.gpus >= 1 or spec.emulate.tokens_per_s:
         return ""
-    try:
-        machine = Path("/proc/sys/kernel/random/boot_id").read_text()  # many machines have the same name
-    except OSError:
-        machine = socket.gethostname()
     return hashlib.sha256(f"{spec.run_id} {machine} {bool(spec.needs.gpus)}".encode()).hexdigest()[:16]

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 from actors.inference.shard_calls import LoadPublished
 from actors.interface.serve_config import PublishedCheckpoint
-from actors.interface.spec import ParticipantSpec
+from actors.participant.extension import ParticipantParts
 from actors.participant.sealed_store import SealedStore
-from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import PublishedNotLoaded
-from actors.shards.supervisor import ShardSupervisor
 from actors.steps.core.step_state import StepContext
 
 RETRY_S = 60.0
@@ -23,12 +20,9 @@ RETRY_S = 60.0
 class PublishedVersion:
     """Loads the checkpoint into each new group of shards. A failure keeps answers from coming, but never a step."""
 
-    spec: ParticipantSpec
+    parts: ParticipantParts
     checkpoint: PublishedCheckpoint
     sealed: SealedStore
-    shards: ShardSupervisor
-    spawn: Callable[[Coroutine[Any, Any, None]], None]
-    report: Callable[[RunEvent], None]
     changed: Callable[[], None]
     """Called when the weights have arrived."""
     is_loaded: bool = False
@@ -47,7 +41,7 @@ class PublishedVersion:
             self.is_loaded = False
         elif self._attempt is None and context.view.member(context.me.peer_id) is not None:
             self._attempt = object()
-            self.spawn(self._load(self._attempt))
+            self.parts.spawn(self._load(self._attempt))
 
     async def _load(self, attempt: object) -> None:
         def is_awaited() -> bool:
@@ -69,14 +63,16 @@ class PublishedVersion:
                 self.changed()
                 return
             if problem != said:
-                self.report(PublishedNotLoaded(self.spec.name, self.checkpoint.id.commit, problem.rstrip(".")))
+                self.parts.log.add(
+                    PublishedNotLoaded(self.parts.spec.name, self.checkpoint.id.commit, problem.rstrip("."))
+                )
             said = problem
             await asyncio.sleep(RETRY_S)
 
     async def _read_into_shards(self, keys: tuple[bytes, ...]) -> str:
         """Return why the shards could not read the weights, or an empty text."""
         problems: list[str] = []
-        if (loading := self.shards.call(LoadPublished(self.checkpoint, keys), problems.extend)) is not None:
+        if (loading := self.parts.shards.call(LoadPublished(self.checkpoint, keys), problems.extend)) is not None:
             await asyncio.wait([loading])
         if not problems:
             return "its shards have ended"

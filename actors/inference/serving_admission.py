@@ -12,11 +12,13 @@ from sharding.generation.batch import CODEC_BLOCK, input_width
 
 
 class ServingAdmission:
-    """The part of `TensorAdmission` for one stage's prompts or activations."""
+    """Implements `ExtensionAdmission` for one stage's prompts or activations."""
+
+    messages: type = ServingMessage
 
     def __init__(self, spec: ParticipantSpec) -> None:
         self._spec = spec
-        self._width = input_width(spec.model, spec.stage, kept_channels(spec) if spec.serve.answers else {})
+        self._width = input_width(spec.model, spec.stage, kept_channels(spec))
         self._types = [DTYPES[name].wire_name for name in (spec.model.dtype, "bf16")]
         """A replica that computes in bf16 sends that."""
         if bits := row_bits(spec):
@@ -24,12 +26,10 @@ class ServingAdmission:
             self._types = ["uint8"]
             self._width = sum(array.nbytes for array in arrays)
 
-    def check(self, stage: int, message: ServingMessage, specs: tuple[TensorSpec, ...]) -> str | None:
+    def check(self, stage: int, message: object, specs: tuple[TensorSpec, ...]) -> str | None:
         """Return why these tensors from a replica of `stage` are not expected, None if they are."""
         spec = self._spec
         own = self._spec.stage.index
-        if not spec.serve.answers:
-            return "this run answers no requests"
         if not isinstance(message, Activations):
             is_ids = len(specs) == 1 and specs[0].dtype == "int32" and len(specs[0].shape) == 1
             fits = own == 0 and is_ids and 0 < specs[0].shape[0] < max_context(spec)

@@ -6,11 +6,12 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from itertools import count
-from pathlib import Path
 
+from actors.inference.accounts_driver import AccountsDriver
+from actors.inference.processors import shared_device
 from actors.inference.published_version import PublishedVersion
 from actors.inference.serving import events as serving
 from actors.inference.serving.protocol import ServingProtocol
@@ -18,11 +19,7 @@ from actors.inference.serving.requests import RouteEnded
 from actors.inference.serving_setup import serving_setup
 from actors.inference.shard_calls import Generate, KeepCopies
 from actors.inference.spent_scores import StoredSpentScores
-from actors.interface.clock import Clock
-from actors.interface.spec import ParticipantSpec
-from actors.messaging.peer_links import MeshTransport, PeerLinks
-from actors.participant.event_log import EventLog
-from actors.shards.supervisor import ShardSupervisor
+from actors.participant.extension import ParticipantParts
 from actors.steps.consensus.timeline import step_id
 from actors.steps.core import effects, events
 from actors.steps.core.step_state import StepContext
@@ -36,57 +33,36 @@ UNMEASURED_S = 0.1
 Receive = Callable[[serving.Reply], None]
 
 
-@dataclass(frozen=True)
-class ServingParts:
-    """What carries out its effects."""
-
-    transport: MeshTransport
-    peers: PeerLinks
-    shards: ShardSupervisor
-    log: EventLog
-    count: Callable[[RouteEnded], None]
-    """Records this participant's work on a finished route, for usage accounting."""
-    tokenizer: Callable[[], bytes] = bytes
-    """See `ServingContext`."""
-
-
 class ServingDriver:
     """Feeds events to the serving protocol in real time, and gives its replies to the gateways that wait for them.
 
-    `ParticipantRuntime` makes one if the run answers requests. It passes on messages, runs `keep_time` as a task, and
-    calls `follow` whenever the step protocol's event queue is empty, so that serving knows the shards' weights. The
-    gateway's socket calls `ask` and `cancel`. `receive` may be called before `ask` returns, and is dropped after its
-    last reply.
+    `Inference` passes on messages, runs `keep_time` as a task, and calls `follow` whenever the step protocol's event
+    queue is empty, so that serving knows the shards' weights. The gateway's socket calls `ask` and `cancel`. `receive`
+    may be called before `ask` returns, and is dropped after its last reply.
 
     Everything runs in one event loop, and the protocol is never re-entered. If it or an effect raises, `broken` is told
     and the error is raised again.
 
     Args:
-        spec: the participant's name, stage and settings.
-        parts: what carries out the effects.
-        clock: gives the time of each event.
-        broken: called with the event and the error if handling an event fails.
-        device: see `ServingProtocol`.
+        parts: of the participant, which carry out the effects.
+        accounts: records the work on each finished route, and has the tokenizer.
     """
 
-    def __init__(
-        self,
-        spec: ParticipantSpec,
-        parts: ServingParts,
-        clock: Clock,
-        broken: Callable[[object, Exception], None],
-        device: str = "",
-    ) -> None:
+    def __init__(self, parts: ParticipantParts, accounts: AccountsDriver) -> None:
         self._parts = parts
-        self._clock = clock
-        self._on_broken = broken
-        first_number = round(clock.wall() * 1e6)
+        self._accounts = accounts
+        self._clock = parts.clock
+        device = shared_device(parts.spec, parts.machine)
+        first_number = round(parts.clock.wall() * 1e6)
         self.protocol = ServingProtocol(
-            serving_setup(spec), parts.transport.peer_id, self._round_trip, first_number, device
+            serving_setup(parts.spec),
+            parts.transport.peer_id,
+            self._round_trip,
+            first_number,
+            device,
         )
-        self.protocol.context.tokenizer = parts.tokenizer
-        club = Path(spec.folder).parent if spec.mesh.hosted and spec.folder else None
-        self.protocol.context.spent = StoredSpentScores(club, spec.checkpoint.first_timeline)
+        self.protocol.context.tokenizer = accounts.vocabulary
+        self.protocol.context.spent = StoredSpentScores(parts.spec)
         self._events: deque[serving.Event] = deque()
         self._busy = False
         self._keys = count(1)
@@ -165,7 +141,7 @@ class ServingDriver:
                 for effect in self.protocol.handle(self._clock.monotonic(), event):
                     self._execute(effect)
         except Exception as error:
-            self._on_broken(event, error)
+            self._parts.broken(event, error)
             raise
         finally:
             self._busy = False
@@ -194,7 +170,7 @@ class ServingDriver:
             case serving.KeepVersions(versions):
                 parts.shards.call(KeepCopies(versions), lambda answers: None)
             case RouteEnded():
-                parts.count(effect)
+                self._accounts.handle(effect)
             case effects.Notify(event):
                 parts.log.add(event)
             case effects.RestartShards(reason):

@@ -4,29 +4,33 @@ from __future__ import annotations
 
 import fcntl
 import os
-from pathlib import Path
+from collections.abc import Callable
 
-from actors.club.agreed_file import Agreed
 from actors.inference.serving.grants import SpentScores
+from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import state_folder
+from sharding.extensions import Hook
+
+_STANDING_BUDGETS: Hook[Callable[[ParticipantSpec, str], int]] = Hook("actors", "participant_hooks", "standing_budget")
+"""Takes the id of a grant without signatures, and returns the budget that an extension such as a club gives it."""
 
 
 class StoredSpentScores(SpentScores):
     """Each grant has a file with one number. All participants of this user on this machine share it.
 
     Args:
-        club: the member's folder, if the participant is one of a club.
-        run: the first timeline of its run.
+        spec: the participant. Without one, no standing grant has a budget.
     """
 
-    def __init__(self, club: Path | None = None, run: int = 0) -> None:
+    def __init__(self, spec: ParticipantSpec | None = None) -> None:
         super().__init__()
-        self._club = club
-        self._run = run
+        self._spec = spec
 
     def standing_budget(self, grant: str) -> int:
         """See `SpentScores`."""
-        return 0 if self._club is None else Agreed.read(self._club, self._run).scores.get(grant, 0)
+        if self._spec is None:
+            return 0
+        return sum(budget(self._spec, grant) for budget in _STANDING_BUDGETS.all())
 
     def spend(self, grant: str, tokens: int, budget: int) -> int:
         """See `SpentScores`."""

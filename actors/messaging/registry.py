@@ -1,6 +1,10 @@
-"""The messages of training and serving on the wire. How each of them travels is declared beside its class."""
+"""The messages of a participant on the wire. How each of them travels is declared beside its class."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any
 
 # These modules define the message classes that `Message` knows.
 import actors.steps.averaging.messages
@@ -13,11 +17,11 @@ import actors.steps.durability.messages
 import actors.steps.forwarding.messages
 import actors.steps.pipeline.messages
 import actors.steps.state_transfer.messages  # noqa: F401
-from actors.inference.accounting.messages import AccountingMessage
-from actors.inference.serving.messages import ServingMessage
+from actors.interface.spec import ParticipantSections
 from actors.keeping.listing import FilesKept
 from actors.steps.schema.message import Channel, Message
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
+from sharding.extensions import Hook
 
 TRAFFIC = {
     Channel.CONTROL: TrafficClass.CONTROL,
@@ -26,6 +30,10 @@ TRAFFIC = {
     Channel.CATCH_UP: TrafficClass.BACKGROUND,
 }
 """What the bytes of each channel are counted as."""
+_EXTENSIONS: Hook[Callable[[ParticipantSections | None], list[type]]] = Hook(
+    "actors", "participant_hooks", "message_kinds"
+)
+"""Returns an extension's message classes for a run, or all of them for None. Each has a `channel`, as `Message` has."""
 
 
 def message_classes(base: type[Message] = Message) -> list[type[Message]]:
@@ -38,11 +46,18 @@ CONTROL = tuple(kind for kind in message_classes() if kind.channel is Channel.CO
 BACKGROUND = tuple(kind for kind in message_classes() if kind.channel is Channel.CATCH_UP)
 
 
-def build_registry() -> MessageRegistry:
-    """Return the registry of this protocol version."""
+def build_registry(run: ParticipantSections | None = None) -> MessageRegistry:
+    """Return the registry of the core's messages, with those that extensions use in this run, or else in any."""
+    kinds: list[Any] = [*message_classes(), FilesKept]
+    for message_kinds in _EXTENSIONS.all():
+        kinds += message_kinds(run)
+    return _registry_of(tuple(kinds))
+
+
+@cache  # a simulation starts thousands of participants in one process
+def _registry_of(kinds: tuple[Any, ...]) -> MessageRegistry:
     registry = MessageRegistry()
-    kinds: list[type[Message | ServingMessage | AccountingMessage | FilesKept]] = [*message_classes(), FilesKept]
-    for kind in (*kinds, *ServingMessage.__subclasses__(), *AccountingMessage.__subclasses__()):
+    for kind in kinds:
         registry.message(
             kind=kind.__name__.lower(),
             lane=Lane.CONTROL if kind.channel is Channel.CONTROL else Lane.BULK,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Protocol
 
-from actors.inference.serving.messages import ServingMessage
-from actors.inference.serving_admission import ServingAdmission
 from actors.interface.counted_tokens import TRIMMED_TO, plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
 from actors.steps.averaging.formats import largest_rounded_chunk
@@ -17,6 +16,7 @@ from actors.steps.core.arrays import largest_chunk
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.schema.message import Message
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
 from actors.steps.state_transfer.download import FILE_CHUNK_BYTES
 from actors.steps.state_transfer.messages import StateChunk, TransferKind, transfer_kind
@@ -24,6 +24,7 @@ from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import codec_for
+from sharding.extensions import Hook
 from sharding.plan.partition import stage_parameters
 from sharding.plan.steering import StepSettings
 
@@ -50,6 +51,29 @@ def most_kept(spec: ParticipantSpec) -> int:
     return min(MAX_KEPT_BYTES, max(MIN_KEPT, KEPT_MESSAGES * max(boundary)))
 
 
+class ExtensionAdmission(Protocol):
+    """The policy for the tensors of an extension's messages."""
+
+    messages: type
+    """The base class of those messages."""
+
+    def check(self, stage: int, message: object, specs: tuple[TensorSpec, ...]) -> str | None:
+        """Return why these tensors from a replica of `stage` are not expected, None if they are."""
+
+    def wrong_values(self, tensors: tuple[Array, ...]) -> str | None:
+        """Return what is impossible in tensors that were admitted, None if nothing is."""
+
+
+_EXTENSIONS: Hook[Callable[[ParticipantSpec], ExtensionAdmission | None]] = Hook(
+    "actors", "participant_hooks", "tensor_admission"
+)
+"""Called again whenever the participant gets another stage."""
+
+
+def _admissions_of_extensions(spec: ParticipantSpec) -> list[ExtensionAdmission]:
+    return [admission for make in _EXTENSIONS.all() if (admission := make(spec)) is not None]
+
+
 class TensorAdmission:
     """The receiver's policy for tensors.
 
@@ -61,7 +85,7 @@ class TensorAdmission:
     def __init__(self, spec: ParticipantSpec, stage_of: Callable[[str], int | None]) -> None:
         self._spec = spec
         self._stage_of = stage_of
-        self._serving = ServingAdmission(spec)
+        self._extensions = _admissions_of_extensions(spec)
         self.settings: Callable[[], StepSettings | StepSetup] = lambda: spec.steering.newest
         """Returns the settings of the step under way."""
         self.slot: Callable[[], float] = lambda: math.inf
@@ -74,7 +98,7 @@ class TensorAdmission:
     def serve(self, spec: ParticipantSpec) -> None:
         """This participant serves another stage, whose lengths are not known yet."""
         self._spec = spec
-        self._serving = ServingAdmission(spec)
+        self._extensions = _admissions_of_extensions(spec)
         self.gradient_length = self.state_length = 0
 
     def check(self, peer_id: str, message: object, specs: tuple[TensorSpec, ...], step_id: int) -> str | None:
@@ -86,8 +110,9 @@ class TensorAdmission:
             return None if fits and self._spec.checkpoint.keepers else f"{_listed(specs)} is no chunk of a file"
         if stage is None:
             return "the sender serves no stage"
-        if isinstance(message, ServingMessage):
-            return self._serving.check(stage, message, specs) if specs else None
+        if specs and not isinstance(message, Message):
+            owner = self._owner(message)
+            return "nothing in this run takes them" if owner is None else owner.check(stage, message, specs)
         if not self._spec.trains and specs and not isinstance(message, StateChunk):
             return "this run does not train"
         own = self._spec.stage.index
@@ -121,6 +146,12 @@ class TensorAdmission:
                 return self._summed(message, specs)
             case _:
                 return None
+
+    def _owner(self, message: object) -> ExtensionAdmission | None:
+        for extension in self._extensions:
+            if isinstance(message, extension.messages):
+                return extension
+        return None
 
     def _summed(self, message: SumTerm | CodecSums, specs: tuple[TensorSpec, ...]) -> str | None:
         """The protocol has asked for these, and checks their exact size."""
@@ -163,8 +194,8 @@ class TensorAdmission:
         Shards end with an error if a token id is outside the vocabulary. Too few counted tokens would give a
         microbatch more weight than its whole step has.
         """
-        if isinstance(message, ServingMessage):
-            return self._serving.wrong_values(tensors)
+        if (owner := self._owner(message)) is not None:
+            return owner.wrong_values(tensors)
         if isinstance(message, Recorded):
             message = _original(message)
         if not isinstance(message, Forward):

@@ -1,6 +1,6 @@
 """The decisions of a run on a participant's own disk, for members that have missed more than others keep in memory.
 
-A hosted run needs none of this, because all its members share a store: see `decision_archive.py`.
+A run with an `Archive`, such as a club's, needs none of this.
 
 Each file has a range of slots, with a line for each decision. A line that a power cut has torn spoils no other one.
 """

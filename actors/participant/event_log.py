@@ -9,9 +9,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sized
 from dataclasses import dataclass
 from itertools import islice, takewhile
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
-from actors.club.decision_archive import DecisionArchive
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.status import Event, PollAnswer, RunPhase
 from actors.participant.decision_history import DecisionHistory
@@ -108,6 +107,16 @@ class _Abridged:
     since: float
 
 
+class Archive(Protocol):
+    """Keeps a run's decisions where members that have missed them can read them."""
+
+    def decided(self, proven: ProvenDecision) -> None:
+        """Keep a decision."""
+
+    def publish_soon(self) -> None:
+        """Somebody has come who may have missed decisions."""
+
+
 class EventLog:
     """Bounded, in memory. Read and written in the event loop only.
 
@@ -123,10 +132,10 @@ class EventLog:
         """Newest last."""
         self.decisions = RecentDecisions()
         """Newest last."""
-        self.archive: DecisionArchive | None = None
-        """The archive, which gets every decision of a hosted run."""
+        self.archive: Archive | None = None
+        """An extension's archive, which gets every decision."""
         self.history: DecisionHistory | None = None
-        """The history, which gets every decision of any other run."""
+        """The history, which gets every decision if there is no archive."""
         self.gets_summaries = False
         """Whether the newest record came without its details."""
         self._abridged: dict[int, _Abridged] = {}

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Protocol
 
 from actors.faults.log import FaultLog
-from actors.inference.accounting.accounts import AccountsNews
 from actors.interface.report_sink import ReportSink
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import Event, MeshStatus, RunPhase
@@ -84,8 +83,6 @@ class FallbackReporter:
         self._event = 0
         """Number of the newest event that is written."""
         self._done = False
-        self.tallies_cursor = ("", 0)
-        """The cursor up to which serving records are written."""
         self._faults = FaultLog(Path(spec.faults_folder)) if spec.faults else None
         self._fault_events: list[Event] = []
         """Injected faults that are not written yet."""
@@ -118,12 +115,6 @@ class FallbackReporter:
         elif news.events:
             opener.leave_events([event for _, event in news.events])
         self._event = max((number for number, _ in news.events), default=self._event)
-
-    def write_tallies(self, news: AccountsNews) -> None:
-        """Write serving records; called in a thread."""
-        if news.tallies and self._spec.sink is not None:
-            self._spec.sink.add_tallies(news.tallies)
-        self.tallies_cursor = news.cursor
 
     def _write(self, sink: ReportSink, news: ReportSnapshot) -> None:
         for record in news.records:

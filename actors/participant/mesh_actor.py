@@ -29,9 +29,6 @@ from actors.steps.durability.last_save import longest_stop_s
 from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:
-    from actors.inference.accounting.accounts import AccountsNews
-    from actors.inference.accounting.key_list import KeyList
-    from actors.inference.gateway_socket import GatewayAccess
     from actors.interface.spec import ParticipantSpec
     from actors.interface.status import MeshStatus, PollAnswer
     from actors.steps.consensus.proof import ProvenDecision
@@ -236,25 +233,10 @@ class MeshActor:
         status: MeshStatus = self._call(self._process.status)
         return status
 
-    def gateway_access(self, node: str) -> GatewayAccess | None:
-        """Return how a gateway on Ray node `node` connects for inference; None if this participant does not serve."""
-        access: GatewayAccess | None = self._wait(self._process.gateway_access(node))
-        return access
-
-    def accounts(self, cursor: tuple[str, int], keys: KeyList | None, vocabulary: bytes) -> AccountsNews | None:
-        """Take API keys and tokenizer, and return new serving records; see `AccountsDriver.exchange`."""
-        news: AccountsNews | None = self._call(lambda: self._process.accounts(cursor, keys, vocabulary))
-        return news
-
-    def api_keys(self, known: int) -> KeyList | None:
-        """Return the owner's list of API keys; see `AccountsDriver.api_keys`."""
-        self._idle.wake()  # a request waits for this call
-        keys: KeyList | None = self._call(lambda: self._process.api_keys(known))
-        return keys
-
-    def vocabulary(self) -> bytes:
-        """Return the packed tokenizer and chat template; nothing while they are still fetched."""
-        return bytes(self._call(self._process.vocabulary))
+    def ask(self, request: object) -> Any:
+        """Pass a request to the extension that defines its class; see `ParticipantProcess.ask`."""
+        self._idle.wake()  # a user may be waiting for this call
+        return self._wait(self._process.ask(request))
 
     def processor_wait(self) -> float:
         """Return the fraction of time that it waits for a CPU (run queue or throttling); 0 without contention."""

@@ -18,15 +18,10 @@ from typing import TypeVar
 
 import ray
 
-from actors.club.notice_answer import notice_answer
 from actors.discovery.lan import keep_announced
 from actors.discovery.own_address import follow_address
 from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
 from actors.faults.log import FaultLog
-from actors.inference.accounting.accounts import AccountsNews
-from actors.inference.accounting.key_list import KeyList
-from actors.inference.gateway_socket import GatewayAccess, GatewaySocket
-from actors.inference.processors import shared_device
 from actors.interface.errors import CannotStartError
 from actors.interface.listen_address import AUTO
 from actors.interface.spec import ParticipantSpec
@@ -59,6 +54,7 @@ from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.pardon import Pardon
+from actors.steps.protocol import StepProtocol
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address
 from actors.transport.connections.messages import Renewal
 from actors.transport.connections.profile import PROFILES
@@ -71,6 +67,7 @@ from actors.transport.security.identity import Identity, authority_id
 from actors.transport.security.vouchers import install_renewal
 from actors.transport.tcp import TcpTransport
 from actors.transport.wire.errors import IdentityError
+from sharding.extensions import Hook
 
 log = logging.getLogger("tessera.participant")
 Part = TypeVar("Part")
@@ -95,6 +92,9 @@ ROOM_TIMEOUT_S = 600.0
 program's short use of its GPU; with more, one that can never compute stays in the run for longer."""
 SUPERVISED_ROOM_TIMEOUT_S = 30.0
 """The same for a participant whose driver then finds room elsewhere, or waits for it."""
+_Listening = Callable[[ParticipantSpec, TcpTransport, Callable[[], StepProtocol | None]], None]
+_LISTENING: Hook[_Listening] = Hook("actors", "participant_hooks", "listening")
+"""Called as soon as the transport listens. The function returns the step protocol once the run has begun here."""
 
 
 class ParticipantProcess:
@@ -137,7 +137,6 @@ class ParticipantProcess:
         self._own_mbps, relay_mbps = spec.limits.divide_uplink(spec.offered_relay_mbps)
         self._relay_budget = RelayBudget(relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
         self._runtime: ParticipantRuntime | None = None
-        self._gateways: GatewaySocket | None = None
         self._polled_at = time.monotonic()
         self._stays_until = 0.0
         self._tasks: list[asyncio.Task[None]] = []
@@ -192,7 +191,7 @@ class ParticipantProcess:
         transport = TcpTransport(
             identity,
             spec.run_id,
-            build_registry(),
+            build_registry(spec),
             receiver,
             PROFILES[spec.profile],
             shape if shaped else None,
@@ -216,7 +215,8 @@ class ParticipantProcess:
         self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
         transport.relayed.forwarding.budget = self._relay_budget
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
-        transport.gossip.notice = self._notice
+        for listening in _LISTENING.all():
+            listening(spec, transport, lambda: self._runtime.protocol if self._runtime is not None else None)
         transport.on_renewal = self._take_renewal
         self._tcp = transport
         transport.relayed.hidden = not self._endpoint.address
@@ -226,10 +226,6 @@ class ParticipantProcess:
         if self._folder.was_in_lan:
             await self.listen_in_lan()
         return self.address()
-
-    def _notice(self, peer_id: str, request: bytes) -> bytes:
-        protocol = self._runtime.protocol if self._runtime is not None else None
-        return notice_answer(self._folder.path.parent, protocol, peer_id, request)
 
     async def listen_in_lan(self) -> str:
         """Listen at the machine's address beside loopback, and publish it; return that `host:port`.
@@ -309,7 +305,7 @@ class ParticipantProcess:
             make,
             broken=self._restart,
             capacity=capacity,
-            device=shared_device(spec),
+            machine=_machine_id(),
         )
         if not self._waits_for_ticket:  # otherwise it listens at single addresses, and could not follow to another one
             _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)
@@ -419,8 +415,9 @@ class ParticipantProcess:
         try:
             if (news := reporter.snapshot(runtime)) is not None:
                 await asyncio.to_thread(reporter.write, news)
-                if news.keeps_report and runtime.serving is not None:
-                    await asyncio.to_thread(reporter.write_tallies, runtime.accounts.exchange(reporter.tallies_cursor))
+                if news.keeps_report:
+                    for extension in runtime.extensions:
+                        await extension.write_report()
                 self._report_problem = ""
         except Exception as error:
             problem = f"{type(error).__name__}: {error}"
@@ -464,27 +461,14 @@ class ParticipantProcess:
         """Return host:port; empty before it listens."""
         return self._endpoint.address if self._endpoint is not None else ""
 
-    async def gateway_access(self, node: str) -> GatewayAccess | None:
-        """Return how a gateway on a node of this Ray cluster asks for tokens; None if it cannot, or not yet."""
-        if self._runtime is None or self._runtime.serving is None:
+    async def ask(self, request: object) -> object | None:
+        """Return the answer of the extension to which a request belongs; None if this run has none, or not yet."""
+        if self._runtime is None:
             return None
-        self._gateways = self._gateways or GatewaySocket(self._runtime.serving)
-        is_here = node == ray.get_runtime_context().get_node_id()
-        return await self._gateways.access("127.0.0.1" if is_here else ray.util.get_node_ip_address())
-
-    def accounts(self, cursor: tuple[str, int], keys: KeyList | None, vocabulary: bytes) -> AccountsNews | None:
-        """See `AccountsDriver.exchange`. None before it takes part, and in a run that answers no requests."""
-        if self._runtime is None or self._runtime.serving is None:
-            return None
-        return self._runtime.accounts.exchange(cursor, keys, vocabulary)
-
-    def api_keys(self, known: int) -> KeyList | None:
-        """See `AccountsDriver.api_keys`. None before it takes part."""
-        return None if self._runtime is None else self._runtime.accounts.api_keys(known)
-
-    def vocabulary(self) -> bytes:
-        """See `AccountsDriver.vocabulary`."""
-        return b"" if self._runtime is None else self._runtime.accounts.vocabulary()
+        for extension in self._runtime.extensions:
+            if (answer := await extension.answer(request)) is not None:
+                return answer
+        return None
 
     def status(self) -> MeshStatus:
         """Return what `tessera status` prints."""
@@ -570,8 +554,6 @@ class ParticipantProcess:
         """Release everything; the caller kills the actor afterwards."""
         for task in self._tasks:
             task.cancel()
-        if self._gateways is not None:
-            self._gateways.close()
         if self._runtime is not None:
             await self._runtime.close()
         elif self._endpoint is not None:
@@ -583,6 +565,13 @@ class ParticipantProcess:
         if self._runtime is not None:
             self._runtime.shards.close()  # they write states
         await asyncio.to_thread(self._folder.remove)
+
+
+def _machine_id() -> str:
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text()  # many machines have the same name
+    except OSError:
+        return socket.gethostname()
 
 
 def _opened(part: Part | None) -> Part:

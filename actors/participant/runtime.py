@@ -15,27 +15,18 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import Any
 
-from actors.club.admission_driver import AdmissionDriver, keep_out_removed
-from actors.club.agreed_changes import AgreedChanges
-from actors.club.decision_archive import DecisionArchive
 from actors.faults.inject import FaultHook, FaultVictim, injector_for
-from actors.inference.accounting.messages import AccountingMessage
-from actors.inference.accounts_driver import AccountsDriver
-from actors.inference.published_version import PublishedVersion
-from actors.inference.serving.messages import ServingMessage
-from actors.inference.serving_driver import ServingDriver, ServingParts
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
-from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import MeshStatus, RunPhase
 from actors.keeping.keeper import person_of
 from actors.keeping.listing import FilesKept
 from actors.membership.state.events import MemberChange
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
-from actors.membership.state.statements import Crypto, LocalMember, MemberRecord, MemberState, StatementSigner
+from actors.membership.state.statements import LocalMember, MemberRecord, MemberState, StatementSigner
 from actors.membership.view import complete, first_members, missing
 from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import MeshTransport, PeerLinks
@@ -46,6 +37,7 @@ from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.decision_history import DecisionHistory
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
+from actors.participant.extension import FoundersWait, ParticipantCrypto, ParticipantExtension, ParticipantParts
 from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.node_keeping import NodeKeeping
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
@@ -53,7 +45,6 @@ from actors.participant.sealed_store import SealedStore
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
 from actors.participant.storage.stable_storage import StableStorage
-from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
 from actors.run_events.storage import VoteCopied
 from actors.shards.profiler import StepProfiler
@@ -71,9 +62,10 @@ from actors.steps.consensus.pardon import Pardon
 from actors.steps.core import events
 from actors.steps.core.store_access import has_store
 from actors.steps.protocol import StepProtocol
+from actors.steps.schema.message import Message
 from actors.steps.state_transfer.messages import TransferKind, transfer_kind
 from actors.transport.connections.messages import SOFTWARE
-from checkpoint.admissions import Admissions
+from sharding.extensions import Hook
 
 log = logging.getLogger("tessera.participant")
 MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
@@ -81,24 +73,15 @@ MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
 slow to start; with more, a run that lacks a participant takes longer to say so."""
 MAX_QUEUE_S = 30 * 86_400.0
 """The same for the sites of an invitation, each of which may wait in the queue of its scheduler."""
-FOUNDERS_S = 30.0
-"""In a hosted run, a founder looks for the others for this long, and then takes view 0 from the host's list.
-
-Its folder may be a backup from before the run, which has long gone on without some founders. If the run has yet to
-begin, nothing is risked: the first decision needs an answer from every founder."""
-CALL_HOST_S = 3.0
 MAX_DETAILS_WAIT_S = 2.0
 """See `fetch_details`. With less, more participants of a site fetch the same; with more, progress is shown later."""
 MAX_DETAILS_AFTER_END_S = 9.0
 """Then a report does without them, before the process ends."""
-
-
-class ParticipantCrypto(Crypto, Protocol):
-    """Signatures of one identity in its run."""
-
-    @property
-    def credential(self) -> bytes:
-        """The certificate of this identity."""
+_FOREIGN_TRANSFERS = (TransferKind.FILE, TransferKind.TOKENIZER)
+"""Others send these in the step protocol's messages for chunks."""
+_EXTENSIONS: Hook[Callable[[ParticipantParts], list[ParticipantExtension]]] = Hook(
+    "actors", "participant_hooks", "extensions"
+)
 
 
 @dataclass(frozen=True)
@@ -117,8 +100,8 @@ class ParticipantRuntime:
 
     `ParticipantProcess` makes one as soon as its transport listens; simulations make many in one process. Call `start`
     once and `close` at the end. Messages and the results of shards arrive at `handle`, which passes each to the
-    protocol that it belongs to. Events for the step protocol wait until the run has begun here: for a founder when all
-    founders are found, and at once for a joiner or a restarted process.
+    protocol or extension that it belongs to. Events for the step protocol wait until the run has begun here: for a
+    founder when all founders are found, and at once for a joiner or a restarted process.
 
     It is not thread-safe: everything runs in one event loop. An error in a background task ends the run through `fail`.
     An error inside a protocol goes to `broken` instead, since only a restart repairs a half-changed state. It
@@ -136,7 +119,7 @@ class ParticipantRuntime:
         broken: called with an event for the user if an error has left the state of this participant half changed. The
             process then has to restart. None: such errors are only raised.
         capacity: the `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any.
-        device: the same for participants that share their processors; empty if it shares none.
+        machine: see `ParticipantParts`.
     """
 
     def __init__(
@@ -151,7 +134,7 @@ class ParticipantRuntime:
         make_faults: Callable[[ParticipantSpec, FaultVictim], FaultHook] = injector_for,
         broken: Callable[[StateInDoubt], None] | None = None,
         capacity: int = 0,
-        device: str = "",
+        machine: str = "",
     ) -> None:
         self._on_broken = broken
         self._in_doubt = False
@@ -205,9 +188,8 @@ class ParticipantRuntime:
             capacity=self._memory,
             version=SOFTWARE,
         )
-        self.serving: ServingDriver | None = None
-        """The driver of serving; None in a run that answers no requests, and while gossip reports a stored
-        revocation."""
+        self.extensions: list[ParticipantExtension] = []
+        """Those that the run's settings ask for. There are none yet while gossip reports a stored revocation."""
         self.gossip = GossipDriver(
             member,
             StatementSigner(spec.run_id, crypto, crypto.credential),
@@ -226,13 +208,21 @@ class ParticipantRuntime:
             self.gossip, self.transport, self.shards.resolve, self._spawn, self.handle, event_log.add, send_limits(spec)
         )
         self._admission = TensorAdmission(spec, self._peers.stage_of)
-        self.accounts = AccountsDriver(spec, self.transport.peer_id, crypto, self._peers, clock, self._is_member)
-        parts = ServingParts(
-            self.transport, self._peers, self.shards, event_log, self.accounts.handle, self.accounts.vocabulary
+        parts = ParticipantParts(
+            spec=spec,
+            crypto=crypto,
+            clock=clock,
+            transport=self.transport,
+            gossip=self.gossip,
+            peers=self._peers,
+            shards=self.shards,
+            log=event_log,
+            tell=self.handle,
+            spawn=self._spawn,
+            broken=self._broken,
+            machine=machine,
         )
-        self.serving = ServingDriver(spec, parts, clock, self._broken, device) if spec.serve.answers else None
-        self._published: PublishedVersion | None = None
-        self._other_versions: list[PublishedVersion] = []
+        self.extensions = [extension for make in _EXTENSIONS.all() for extension in make(parts)]
         self._faults = make_faults(spec, self)
         endpoint.receiver.connect(
             Destinations(self.gossip, self._peers, self._admission, self._current_step_id, self.handle)
@@ -250,23 +240,15 @@ class ParticipantRuntime:
 
     def start(self, bootstrap: tuple[str, ...]) -> None:
         """Find the mesh through these addresses (host:port), build the shards, and take part in the run."""
+        for extension in self.extensions:
+            extension.start(bootstrap)
         own = self.gossip.core.record.addresses
-        if self.spec.mesh.hosted and self.spec.folder and Path(self.spec.folder).with_name(NOTICE).exists():
-            self._spawn(keep_out_removed(Path(self.spec.folder).parent, self._expel))
         self.gossip.join(tuple(f"tcp:{address}" for address in bootstrap if f"tcp:{address}" not in own))
         self._spawn(self.shards.open())
-        self.log.archive = DecisionArchive.of(self.spec, self.log.add)
         if self.log.archive is None and self.spec.folder:
             self.log.history = DecisionHistory(Path(self.spec.folder), self.spec.config_hash, self.log.add)
         if self._acceptor_state is not None:
             self.log.recall(self._acceptor_state)
-        if self.log.archive is not None:
-            self._spawn(self.log.archive.run())
-        if self.spec.mesh.hosted and self._crypto.ticket(self._crypto.credential):
-            self._spawn(self._call_host(tuple(f"tcp:{address}" for address in bootstrap)))
-        if self.serving is not None:
-            self._spawn(self.serving.keep_time())
-            self._spawn(self.accounts.keep_time())
         if self._storage.began:
             self.log.add(ProcessRestarted(self.spec.name))
             self._begin(())
@@ -276,21 +258,16 @@ class ParticipantRuntime:
         else:
             self._spawn(self._gather())
 
-    async def _call_host(self, addresses: tuple[str, ...]) -> None:
-        """Keep calling while the host is off. Gossip tries ever more rarely, and the host cannot call its guests."""
-        core = self.gossip.core
-        while self.log.ended_at is None:
-            await asyncio.sleep(CALL_HOST_S)
-            if all(core.records[peer].ticket for peer in core.live):
-                self.gossip.join(addresses)
-
     async def _gather(self) -> None:
-        """Wait until every stage has its replicas; then begin the run with them. See `FOUNDERS_S`."""
+        """Wait until every stage has its replicas; then begin the run with them."""
         layout = self.spec.layout
         listed = self.spec.listed_founders
-        timeout_s: float | None = MAX_QUEUE_S if self.spec.site.is_awaited else MAX_GATHER_S[self.spec.profile]
-        if self.spec.mesh.hosted:
-            timeout_s = FOUNDERS_S if listed else None
+        wait = FoundersWait(
+            MAX_QUEUE_S if self.spec.site.is_awaited else MAX_GATHER_S[self.spec.profile], needs_all=True
+        )
+        for extension in self.extensions:
+            wait = extension.founders_wait(wait)
+        timeout_s = wait.timeout_s
         founders = dict(self.spec.founders)
         try:
             async with asyncio.timeout(timeout_s):
@@ -298,7 +275,7 @@ class ParticipantRuntime:
                     self.gossip.changed.clear()
                     await self.gossip.changed.wait()
         except TimeoutError:
-            if not self.spec.mesh.hosted:
+            if wait.needs_all:
                 lack = missing(self.gossip.core, layout.stages, layout.replicas, founders, layout.holders_of)
                 self.log.never_began(f"{self.spec.name} did not find all participants within {timeout_s:.0f} s: {lack}")
                 return
@@ -311,10 +288,6 @@ class ParticipantRuntime:
         self._begin(tuple(Voter(peer_id, 0, name, stage) for peer_id, name, stage in members))
         if needs_same_store(self.spec) and self.protocol is not None:
             await check_marks(self.spec, self.protocol.context, lambda why: self.stop(why, failed=True))
-
-    def _expel(self, machines: list[str]) -> None:
-        self.gossip.expel(machines)
-        self.handle(events.MachinesExpelled(frozenset(machines)))
 
     def _begin(self, members: tuple[Voter, ...]) -> None:
         """Make the step protocol; without `members` it joins a run that others have begun."""
@@ -329,14 +302,8 @@ class ParticipantRuntime:
         group = self._crypto.group(credential)
         ticket = self._crypto.ticket(credential)
         setup = replace(step_setup(spec), group=group, ticket=ticket)
-        admissions = Admissions(spec.checkpoint)
-        if admissions.is_needed:
-            layers = setup.layers.layers
-            setup = replace(setup, admits=lambda peer, stage: admissions.admits(peer, layers([stage])))
-        agreed = None
-        if spec.mesh.hosted and spec.folder and spec.site.trains:
-            agreed = AgreedChanges(Path(spec.folder).parent, spec.checkpoint.first_timeline)
-            setup = replace(setup, is_agreed=agreed.has)
+        for extension in self.extensions:
+            setup = extension.amend(setup)
         protocol = StepProtocol(
             setup,
             Voter(self.transport.peer_id, generation, spec.name, spec.stage.index),
@@ -360,29 +327,20 @@ class ParticipantRuntime:
         if self.log.history is not None:
             context.history = self.log.history.since
         if spec.checkpoint.is_on_nodes:
-            checkpoints.keeping = self.keeping = NodeKeeping(spec, context, self._peers.send, report)
-            self._spawn(self.keeping.keep())
+            self.keeping = NodeKeeping(spec, context, self._peers.send, report)
         elif spec.checkpoint.keepers:
             person = person_of(self.transport.peer_id, context.setup.group, context.setup.ticket)
-            checkpoints.keeping = self.keeping = KeepingDriver(spec, context, person, self._peers.send, report)
-            if agreed is not None:
-                self.keeping.wanted_commits = agreed.wanted_commits
-                self.keeping.is_abandoned = agreed.is_abandoned
+            self.keeping = KeepingDriver(spec, context, person, self._peers.send, report)
+        if self.keeping is not None:
+            checkpoints.keeping = self.keeping
             self._spawn(self.keeping.keep())
-        if admissions.is_needed:
-            self._spawn(AdmissionDriver(spec, admissions, context, credential, self.handle, report).run())
-        if agreed is not None:
-            self._spawn(agreed.follow(context, self.change_settings))
         if spec.checkpoint.is_sealed:
             sign = self._crypto.sign
             checkpoints.sealed = SealedStore(
                 spec, context, sign, self.handle, report, self._spawn, keeping=self.keeping
             )
-            parts = checkpoints.sealed, self.shards, self._spawn, report, self._steps_settled
-            if (published := PublishedCheckpoint.parse(spec.serve.published)) is not None:
-                self._published = PublishedVersion(spec, published, *parts)
-            others = spec.serve.other_versions(spec.checkpoint.resumed)
-            self._other_versions = [PublishedVersion(spec, one, *parts) for one in others]
+        for extension in self.extensions:
+            extension.begin(spec, context, checkpoints)
         executor = EffectExecutor(
             self.gossip,
             self._peers,
@@ -406,25 +364,24 @@ class ParticipantRuntime:
         self._spawn(steps.keep_time())
 
     def handle(self, event: events.Event) -> None:
-        """Give an event to the protocol, or keep it until the run has begun."""
-        message = event.message if isinstance(event, events.Received) else None
-        part = transfer_kind(message)
-        is_link = isinstance(event, events.PeerUp | events.PeerLost)
-        is_serving = isinstance(message, ServingMessage)
-        is_accounting = isinstance(message, AccountingMessage) or part is TransferKind.TOKENIZER
-        is_keeping = isinstance(message, FilesKept) or part is TransferKind.FILE
-        if self.serving is not None and (is_serving or is_link):
-            self.serving.handle(cast("events.Received | events.PeerUp | events.PeerLost", event))
-        if self.serving is not None and (is_accounting or is_link):
-            self.accounts.handle(event)
-        if self.keeping is not None and (is_keeping or is_link):
-            self.keeping.handle(event)
-        if is_serving or is_accounting or is_keeping:
-            return
+        """Give an event to those whom it concerns. One for the step protocol is kept until the run has begun."""
+        if isinstance(event, events.Received):
+            message = event.message
+            if not isinstance(message, Message) or transfer_kind(message) in _FOREIGN_TRANSFERS:
+                self._handle_beside_steps(event)
+                return
+        elif isinstance(event, events.PeerUp | events.PeerLost):
+            self._handle_beside_steps(event)
         if self._steps is not None:
             self._steps.handle(event)
         else:
             self._waiting.append(event)
+
+    def _handle_beside_steps(self, event: events.Received | events.PeerUp | events.PeerLost) -> None:
+        for extension in self.extensions:
+            extension.handle(event)
+        if self.keeping is not None and (not isinstance(event, events.Received) or _is_for_keepers(event.message)):
+            self.keeping.handle(event)
 
     def renew_lease(self, until: float) -> None:
         """Let the step protocol act until this monotonic time. Its next tick handles the events that have waited."""
@@ -432,17 +389,10 @@ class ParticipantRuntime:
         if self._steps is not None:
             self._steps.lease_until = until
 
-    def _is_member(self, peer_id: str) -> bool:
-        return self.protocol is not None and self.protocol.context.view.member(peer_id) is not None
-
     def _steps_settled(self) -> None:
-        if self.serving is not None and self._steps is not None:
-            context = self._steps.protocol.context
-            if self._published is not None:
-                self._published.follow(context)
-            for one in self._other_versions if context.held.commit >= 0 or not context.held.built else ():
-                one.follow(context)  # after the usual weights, which somebody may be waiting for
-            self.serving.follow(context, self._published, self._other_versions)
+        if self._steps is not None:
+            for extension in self.extensions:
+                extension.settled(self._steps.protocol.context)
 
     def _from_shards(self, event: events.Event) -> None:
         if isinstance(event, events.PartSaved | events.StageFinalized) and self.keeping is not None:
@@ -547,6 +497,8 @@ class ParticipantRuntime:
     async def close(self) -> None:
         """Leave the mesh, and release links and shards."""
         self._faults.close()
+        for extension in self.extensions:
+            extension.close()
         await self.gossip.leave()
         for task in list(self._tasks):
             task.cancel()
@@ -657,3 +609,7 @@ class ParticipantRuntime:
     def status(self) -> MeshStatus:
         """Return the state of the whole run as this participant sees it."""
         return describe_run(self, self.protocol, self.keeping.copies if self.keeping is not None else None)
+
+
+def _is_for_keepers(message: object) -> bool:
+    return isinstance(message, FilesKept) or transfer_kind(message) is TransferKind.FILE

@@ -70,12 +70,13 @@ def _list(file: KeyFile, console: Console, *, as_json: bool) -> None:
 def _tell(options: argparse.Namespace, file: KeyFile) -> None:
     """Do what the run's driver would."""
     with connect(options.run, options.address, as_owner=True) as run:
+        from actors.inference.driver_requests import ExchangeAccounts
         from orchestrator.inference.answering.participant_calls import answer_of
         from orchestrator.inference.answering.run_keys import signed_keys
 
         owner = load_owner(run.run_id, options.owner, "give API keys", run.status())
         keys = signed_keys(file.valid(), owner, run.run_id)
-        calls = [actor.accounts.remote(("", 0), keys, b"") for actor in run.actors().values()]
+        calls = [actor.ask.remote(ExchangeAccounts(keys=keys)) for actor in run.actors().values()]
 
         async def answers() -> list[int]:
             return [news.keys for news in await asyncio.gather(*(answer_of(call, 10.0) for call in calls)) if news]

@@ -12,6 +12,7 @@ from sharding.generation.engine import ServingEngine
 from sharding.local_config import LocalConfig
 from sharding.sections import Sections
 from tests.actors.inference.serving.world import Stream
+from tests.worlds.runtime.generating_shards import inference_of
 
 BATCH_S = 0.01
 LOCAL = LocalConfig(device="cpu", zero_stage=0)
@@ -47,12 +48,12 @@ class ServingWorld(RuntimeWorld):
 
     def ask(self, name, request):
         home, stream = self.named(name), Stream()
-        home.inside(home.runtime.serving.ask, lambda key: Requested(key, request), stream.replies.append)
+        home.inside(inference_of(home.runtime).serving.ask, lambda key: Requested(key, request), stream.replies.append)
         return stream
 
     def until_ready(self):
         def is_ready(home):
-            situation = home.runtime.serving.protocol.context.situation if home.runtime else None
+            situation = inference_of(home.runtime).serving.protocol.context.situation if home.runtime else None
             return situation is not None and situation.view.number > 0 and min(situation.stage, situation.held) >= 0
 
         self.until(lambda: all(map(is_ready, self.up())), 200, "all participants")

@@ -3,10 +3,13 @@
 from collections.abc import Iterable
 
 EXTENSIONS = (
+    "actors.club",
+    "actors.inference",
     "orchestrator.club",
     "orchestrator.inference",
     "orchestrator.open_run",
     "orchestrator.planning",
+    "sharding.generation",
 )
 COMMANDS = "orchestrator.cli"
 

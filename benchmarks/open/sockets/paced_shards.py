@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -139,6 +139,10 @@ class PacedShards:
     def _hash(self, commit: int) -> str:
         """It proves nothing. The protocol itself compares the hashes of the averages."""
         return f"{self._spec.stage.index:016x}{commit:016x}"
+
+    def call(self, call: object) -> Awaitable[list[Any]]:
+        """No extension has work for these shards."""
+        raise NotImplementedError
 
     def slow_down(self, factor: float, seconds: float) -> None:
         """No faults are injected here."""

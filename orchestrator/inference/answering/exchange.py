@@ -10,6 +10,7 @@ from typing import Any
 
 from actors.inference.accounting.accounts import AccountsNews
 from actors.inference.accounting.key_list import KeyList
+from actors.inference.driver_requests import ExchangeAccounts
 from actors.interface.tallies import Tally, TallyBook
 from actors.transport.security.identity import Owner
 from orchestrator.inference.answering.participant_calls import ANSWER_S, Actors, answer_of
@@ -94,7 +95,9 @@ class Exchange:
         last = self._news.get(actor, AccountsNews(("", 0), (), 0, False))
         keys = self._keys if last.keys < self._keys.number else None
         vocabulary = b"" if last.has_vocabulary or actor not in self._news else self.vocabulary
-        news: AccountsNews | None = await answer_of(actor.accounts.remote(last.cursor, keys, vocabulary), timeout_s)
+        news: AccountsNews | None = await answer_of(
+            actor.ask.remote(ExchangeAccounts(last.cursor, keys, vocabulary)), timeout_s
+        )
         if news is None:
             self._news.pop(actor, None)
             return

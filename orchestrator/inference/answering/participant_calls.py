@@ -8,6 +8,8 @@ from typing import Any
 
 import ray
 
+from actors.inference.driver_requests import GetVocabulary
+
 Actors = Callable[[], Sequence[Any]]
 """Returns the MeshActors of this site."""
 ANSWER_S = 2.0
@@ -26,6 +28,6 @@ async def fetch_vocabulary(actors: Actors) -> bytes:
     """Return the packed vocabulary once a participant has it. One that lacks it asks the founders. No deadline."""
     while True:
         for actor in actors():
-            if packed := await answer_of(actor.vocabulary.remote()):
+            if packed := await answer_of(actor.ask.remote(GetVocabulary())):
                 return bytes(packed)
         await asyncio.sleep(0.5)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from actors.inference.accounting.key_list import KeyList
+from actors.inference.driver_requests import GetApiKeys
 from actors.inference.serving.requests import Reason
 from actors.interface.tallies import MAX_ACCOUNT
 from actors.transport.security.identity import Owner
@@ -87,7 +88,7 @@ class MeshKeys:
 
     async def _ask(self) -> None:
         for actor in self._actors():
-            keys: KeyList | None = await answer_of(actor.api_keys.remote(self._number))
+            keys: KeyList | None = await answer_of(actor.ask.remote(GetApiKeys(self._number)))
             if keys is not None:
                 if keys.number > self._number:
                     self._number = keys.number

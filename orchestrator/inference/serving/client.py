@@ -11,6 +11,7 @@ from typing import Any
 
 import msgpack
 
+from actors.inference.driver_requests import GetGatewayAccess
 from actors.inference.gateway_socket import MAX_MESSAGE, GatewayAccess, Word, unpacker
 from actors.inference.serving.requests import Finish, Hop, Reason, RefusedError, Request, ServingState, Update
 from actors.steps.consensus.timeline import step_of
@@ -226,7 +227,7 @@ class MeshModel:
         if not ray.is_initialized():  # otherwise a call would start a Ray cluster
             return []
         node = ray.get_runtime_context().get_node_id()
-        calls = [actor.gateway_access.remote(node) for actor in self._actors()]
+        calls = [actor.ask.remote(GetGatewayAccess(node)) for actor in self._actors()]
         found = []
         if calls and ray.wait(calls, timeout=ANSWER_S)[0]:
             for call in ray.wait(calls, num_returns=len(calls), timeout=OTHERS_S)[0]:

@@ -16,8 +16,9 @@ from actors.interface.spec import ParticipantSpec
 from actors.messaging.receiver import Receiver
 from actors.messaging.registry import build_registry
 from actors.participant.event_log import EventLog
+from actors.participant.extension import ParticipantCrypto
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
-from actors.participant.runtime import Endpoint, ParticipantCrypto, ParticipantRuntime
+from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.shards.supervisor import MakeShards
 from actors.steps.core import effects
 from actors.steps.core.step_state import StepContext
@@ -30,7 +31,6 @@ from orchestrator.testing.world import Condition
 if TYPE_CHECKING:
     from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
 
-REGISTRY = build_registry()
 EPOCH = 1_750_000_000.0
 """Unix time at the beginning of a world."""
 
@@ -129,7 +129,9 @@ def start(
     async def live() -> None:
         event_log = EventLog(home.spec.name, clock)
         receiver = Receiver(event_log.add)
-        transport = home.transport = MemoryTransport(home.peer, hub, REGISTRY, receiver, receiver.gossip)
+        transport = home.transport = MemoryTransport(
+            home.peer, hub, build_registry(home.spec), receiver, receiver.gossip
+        )
         endpoint = Endpoint(transport, receiver, await transport.listen("", 0))
         runtime = home.runtime = ParticipantRuntime(
             home.spec, endpoint, crypto, event_log, make_shards, clock, rng, make_faults

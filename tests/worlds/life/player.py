@@ -34,6 +34,7 @@ from tests.worlds.life.program import sleep
 from tests.worlds.life.story import IN_TRAINING, Chapter, Fault, Life, Plan, fault_in
 from tests.worlds.life.world import LifeWorld
 from tests.worlds.months.world import ModelLost, Stalled
+from tests.worlds.runtime.generating_shards import inference_of
 
 NAMES = ("Olga", "Ada", "Bo", "Cy", "Di", "Ed", "Flo", "Gus", "Hal")
 TRAINED_STEPS = 6
@@ -417,8 +418,9 @@ class Player:
             if isinstance(reply, Answered) and reply.update.finish is not None:
                 self._answered.add(number)
 
-        assert gateway.home is not None and gateway.runtime is not None and gateway.runtime.serving is not None
-        gateway.home.inside(gateway.runtime.serving.ask, lambda key: Requested(key, REQUEST), receive)
+        inference = inference_of(gateway.runtime)
+        assert gateway.home is not None and inference is not None
+        gateway.home.inside(inference.serving.ask, lambda key: Requested(key, REQUEST), receive)
 
     def _is_kept(self) -> bool:
         return all(self._has_copies(checkpoint_of(one)) for one in self.kept_versions)

@@ -12,6 +12,7 @@ from actors.inference.serving.requests import Request, Update
 from orchestrator.telemetry.ledger.serving_file import RunIdentity, add_tallies
 from orchestrator.testing.runtime.home import Home
 from tests.worlds.runtime.club import ClubWorld
+from tests.worlds.runtime.generating_shards import inference_of
 
 REQUEST = Request((1, 2) * 5, 4)
 """It repeats itself and is asked again and again, so it meets drafts and the prefix cache."""
@@ -91,9 +92,9 @@ class Clients:
         world = self._world
         world.kernel.after(REQUEST_S, self._ask)
         home = world.kernel.rng.choice(self._gateways)
-        if home.up and home.runtime and home.runtime.serving:
+        if home.up and (inference := inference_of(home.runtime)):
             self._calls.append(call := _Call(home, home.runtime, world.now))
-            home.inside(home.runtime.serving.ask, lambda key: Requested(key, REQUEST), partial(self._receive, call))
+            home.inside(inference.serving.ask, lambda key: Requested(key, REQUEST), partial(self._receive, call))
 
     def _receive(self, call: _Call, reply: object) -> None:
         if isinstance(reply, Refused):
@@ -117,8 +118,8 @@ class Clients:
         world = self._world
         world.kernel.after(COLLECT_S, self._collect)
         for home in world.up():
-            if home.runtime:
-                news = home.runtime.accounts.exchange(self._cursors.get(home.peer, ("", 0)))
+            if inference := inference_of(home.runtime):
+                news = inference.accounts.exchange(self._cursors.get(home.peer, ("", 0)))
                 self._cursors[home.peer] = news.cursor
                 if news.tallies:
                     records_folder(home).mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""Simulated shards that also answer requests, with the NumPy model."""
+"""Inference in simulated participants: shards that answer requests with the NumPy model, and the way to ask them."""
 
 from __future__ import annotations
 
@@ -6,12 +6,20 @@ from typing import Any
 
 import numpy as np
 
+from actors.inference.inference import Inference
 from actors.inference.shard_calls import Generate, KeepCopies, LoadPublished, load_published
+from actors.participant.runtime import ParticipantRuntime
 from actors.shards.extension import ShardCall
 from orchestrator.testing.runtime.numpy_engine import NumpyEngine
 from orchestrator.testing.runtime.numpy_model import Values, forward
 from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
 from sharding.generation.batch import NO_TOKEN, Batch, BatchResult, Computed, common_prefix
+
+
+def inference_of(runtime: ParticipantRuntime | None) -> Inference | None:
+    """Return the part of a process that answers requests; None if it is off, or its run answers none."""
+    extensions = runtime.extensions if runtime is not None else []
+    return next((extension for extension in extensions if isinstance(extension, Inference)), None)
 
 
 class GeneratingNumpyShards(NumpyShardGroup):

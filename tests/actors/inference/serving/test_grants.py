@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import reduce
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from actors.club.agreed_file import Agreed
 from actors.inference.serving.grants import Grant, ScoreRules
 from actors.inference.serving.requests import Reason, Request
 from actors.inference.spent_scores import StoredSpentScores
+from actors.interface.config import MeshConfig
 from checkpoint.sealing.keys import PrivateKey
 from tests.actors.inference.serving.world import World
 
@@ -74,7 +76,9 @@ def test_a_standing_grant_has_the_budget_that_the_last_stages_own_log_gives_it(t
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     standing = Grant("", "", 0, "", 0, b"secret")
     world = World([1, 1], scores=RULES)
-    world.nodes["s1r0"].protocol.context.spent = StoredSpentScores(tmp_path, 7)
+    checkpoint = SimpleNamespace(first_timeline=7)
+    member = SimpleNamespace(folder=str(tmp_path / "Ada"), mesh=MeshConfig(hosted=True), checkpoint=checkpoint)
+    world.nodes["s1r0"].protocol.context.spent = StoredSpentScores(member)
     Agreed(6, scores={standing.id: 15}).write(tmp_path)  # of an earlier run
     assert "has not heard" in world.answer(asking(standing)).refusal.text
     Agreed(7, scores={standing.id: 15}).write(tmp_path)

@@ -14,6 +14,7 @@ import pytest
 
 from actors.inference.accounting.accounts import Accounts
 from actors.inference.accounting.key_list import KeyList
+from actors.inference.driver_requests import ExchangeAccounts, GetApiKeys, GetVocabulary
 from actors.inference.serving.requests import Ending, RouteEnded
 from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.credentials import RunCrypto
@@ -41,15 +42,17 @@ class Participant:
             accounts.vocabulary.packed = vocabulary or accounts.vocabulary.packed
             return accounts.news(cursor)
 
-        def remote(method):
-            async def call(*arguments):
-                with lock:
-                    return method(*arguments)
+        async def ask(request):
+            with lock:
+                match request:
+                    case ExchangeAccounts(cursor, keys, vocabulary):
+                        return exchanged(cursor, keys, vocabulary)
+                    case GetApiKeys():
+                        return accounts.keys
+                    case GetVocabulary():
+                        return accounts.vocabulary.packed
 
-            return SimpleNamespace(remote=call)
-
-        self.accounts, self.api_keys = remote(exchanged), remote(lambda known: accounts.keys)
-        self.vocabulary = remote(lambda: accounts.vocabulary.packed)
+        self.ask = SimpleNamespace(remote=ask)
 
 
 def status(gateway, key=""):

@@ -1,0 +1,90 @@
+"""What the participant of a club's member does beyond training: members come and go, and trustees decide."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+from actors.club.agreed_changes import AgreedChanges
+from actors.club.decision_archive import DecisionArchive
+from actors.interface.spec import ParticipantSpec
+from actors.participant.checkpoints import RunCheckpoints
+from actors.participant.extension import FoundersWait, ParticipantExtension, ParticipantParts
+from actors.participant.storage.state_dir import NOTICE, removed_machines
+from actors.steps.consensus.change_order import ChangeOrder
+from actors.steps.consensus.membership_messages import ChangeSettings
+from actors.steps.core import events
+from actors.steps.core.setup import StepSetup
+from actors.steps.core.step_state import StepContext
+
+FOUNDERS_S = 30.0
+"""A founder looks for the others for this long, and then takes view 0 from the host's list.
+
+Its folder may be a backup from before the run, which has long gone on without some founders. If the run has yet to
+begin, nothing is risked: the first decision needs an answer from every founder."""
+CALL_HOST_S = 3.0
+REMOVALS_POLL_S = 2.0
+
+
+class ClubMember(ParticipantExtension):
+    """Exists only in a hosted run. See the base class for when each method is called."""
+
+    def __init__(self, parts: ParticipantParts) -> None:
+        self._parts = parts
+        self._folder = Path(parts.spec.folder).parent if parts.spec.folder else None
+        """The member's folder, in which its command leaves files for the participant."""
+        self._agreed: AgreedChanges | None = None
+
+    def start(self, bootstrap: tuple[str, ...]) -> None:
+        """Follow removals, archive the decisions, and stay in touch with the host."""
+        parts = self._parts
+        if self._folder is not None and (self._folder / NOTICE).exists():
+            parts.spawn(self._keep_out_removed(self._folder))
+        if (archive := DecisionArchive.of(parts.spec, parts.log.add)) is not None:
+            parts.log.archive = archive
+            parts.spawn(archive.run())
+        if parts.crypto.ticket(parts.crypto.credential):
+            parts.spawn(self._call_host(tuple(f"tcp:{address}" for address in bootstrap)))
+
+    async def _keep_out_removed(self, folder: Path) -> None:
+        """Expel whom the log in the member's folder has removed. It needs no host."""
+        known: list[str] = []
+        while True:
+            if (removed := removed_machines(folder)) != known:
+                known = removed
+                self._parts.gossip.expel(removed)
+                self._parts.tell(events.MachinesExpelled(frozenset(removed)))
+            await asyncio.sleep(REMOVALS_POLL_S)
+
+    async def _call_host(self, addresses: tuple[str, ...]) -> None:
+        """Keep calling while the host is off. Gossip tries ever more rarely, and the host cannot call its guests."""
+        gossip = self._parts.gossip
+        while self._parts.log.ended_at is None:
+            await asyncio.sleep(CALL_HOST_S)
+            if all(gossip.core.records[peer].ticket for peer in gossip.core.live):
+                gossip.join(addresses)
+
+    def founders_wait(self, wait: FoundersWait) -> FoundersWait:
+        """A club never gives up on its founders; see `FOUNDERS_S`."""
+        return FoundersWait(FOUNDERS_S if self._parts.spec.listed_founders else None, needs_all=False)
+
+    def amend(self, setup: StepSetup) -> StepSetup:
+        """Let the voters accept the changes of settings that the trustees have agreed on."""
+        spec = self._parts.spec
+        if self._folder is None or not spec.trains:
+            return setup
+        self._agreed = AgreedChanges(self._folder, spec.checkpoint.first_timeline)
+        return replace(setup, is_agreed=self._agreed.has)
+
+    def begin(self, spec: ParticipantSpec, context: StepContext, checkpoints: RunCheckpoints) -> None:
+        """Propose those changes, and keep the checkpoints to which one of them may send the run back."""
+        if (agreed := self._agreed) is None:
+            return
+        if checkpoints.keeping is not None and not spec.checkpoint.is_on_nodes:
+            checkpoints.keeping.wanted_commits = agreed.wanted_commits
+            checkpoints.keeping.is_abandoned = agreed.is_abandoned
+        self._parts.spawn(agreed.follow(context, self._propose))
+
+    def _propose(self, order: ChangeOrder) -> None:
+        self._parts.tell(events.Received(self._parts.transport.peer_id, ChangeSettings(order)))
