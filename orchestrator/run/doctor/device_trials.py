@@ -36,8 +36,6 @@ from sharding.devices import UnusableGpuError
 from sharding.engine.device_choice import choose_device, is_out_of_memory
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.extensions import Hook
-from sharding.generation.batch import Batch, NewSequence
-from sharding.generation.engine import ServingEngine
 from sharding.local_config import ComputeType, LocalConfig
 from sharding.model.stage import whole_model
 from sharding.plan.partition import partition
@@ -46,13 +44,14 @@ from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.names import hub_name
 from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes, is_too_old_for_4_bits
-from sharding.sampling.rule import SamplingRule
 from sharding.sections import Sections
 
 PLANNED_SECONDS: Hook[Callable[[RunConfig, StageEngine, float], float]] = Hook(
     "orchestrator", "doctor_hooks", "planned_seconds"
 )
 """Predicts the time of an engine's microbatch from its peak FLOP/s, so that a trial shows the prediction's error."""
+_NEXT_TOKENS: Hook[Callable[[list[EngineSpec], Array, int], Array]] = Hook("sharding", "doctor_hooks", "next_tokens")
+"""Lets stages continue texts after a prompt of this length, as they do when they serve."""
 
 MODEL = ModelConfig(vocab_size=251, hidden_size=128, num_layers=2, num_heads=4, num_kv_heads=2, intermediate_size=192)
 TIMED_MODEL = replace(MODEL, hidden_size=1024, num_heads=16, num_kv_heads=8, intermediate_size=2816)
@@ -172,7 +171,7 @@ def _lora(replica: Replica, result: TrialResult) -> None:
     settings: dict[str, Any] = {**model_settings(source, ""), "lora_rank": 4, "frozen": "nf4"}
     model = ModelConfig(pretrained=source, pretrained_hash=WeightFiles.of(source, "").pin(), **settings)
     _training(replica, result, "auto", TOLERANCE, model=model, codec=CodecConfig(name="quantized"))
-    _serving(replica, result, model)
+    _compare_tokens(replica, result, model)
 
 
 def _check_of_work(replica: Replica, result: TrialResult) -> None:
@@ -191,22 +190,18 @@ def _check_of_work(replica: Replica, result: TrialResult) -> None:
             result.compare(name, distance, TOLERANCE)
 
 
-def _serving(replica: Replica, result: TrialResult, model: ModelConfig = MODEL) -> None:
+def _serving(replica: Replica, result: TrialResult) -> None:
+    if not _NEXT_TOKENS.all():
+        result.skipped = "this copy of Tessera cannot serve"
+    _compare_tokens(replica, result, MODEL)
+
+
+def _compare_tokens(replica: Replica, result: TrialResult, model: ModelConfig) -> None:
     """Both choose tokens after the same texts, greedily and by sampling. A near tie may change a few of them."""
-    engines = [ServingEngine(spec, {}) for spec in replica.specs("fp32", model)]
-    prompt = 8
-    (texts, _) = _samples(8, 12)
-    rules = [SamplingRule(temperature=slot % 2, top_p=0.9, seed=slot) for slot in range(len(texts))]
-    opened = tuple(NewSequence(slot, prompt, texts.shape[1], rule) for slot, rule in enumerate(rules))
-    chosen = []
-    for ids in np.split(texts, range(prompt, texts.shape[1]), axis=1):
-        pieces = tuple((slot, ids.shape[1]) for slot in range(len(texts)))
-        x: Any = None
-        for engine in engines:
-            x = engine.generate(Batch(0, (), opened, pieces, ids.flatten(), x))
-        chosen.append(x)
-        opened = ()
-    result.compare("tokens", float(np.not_equal(*replica.exchange(np.stack(chosen))).mean()), TOLERANCE)
+    texts, _ = _samples(8, 12)
+    for next_tokens in _NEXT_TOKENS.all():
+        chosen = next_tokens(replica.specs("fp32", model), texts, 8)
+        result.compare("tokens", float(np.not_equal(*replica.exchange(chosen)).mean()), TOLERANCE)
 
 
 def _speed(replica: Replica, result: TrialResult) -> None:

@@ -26,7 +26,7 @@ CONTROL_MODULES = (
     *("actors.participant.mesh_actor", "actors.participant.process", "actors.shards.shard_actor"),
     *("orchestrator.run.participants.report", "orchestrator.data.samples.source"),  # a participant's spec names them
 )
-SHARD_MODULES = ("sharding.engine.engine", "sharding.generation.copies", "torch.distributed.checkpoint")
+SHARD_MODULES = ("sharding.engine.engine", "torch.distributed.checkpoint")
 WORKER_COMMAND = "--python_worker_command="
 STOP_TIMEOUT_S = 2.0
 IMPORT_TIMEOUT_S = 600
