@@ -19,8 +19,7 @@ from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.stored.shard_writer import COPYING, Progress, Written, write_shards
-from orchestrator.data.stored.workers import ThisProcess, Workers
+from orchestrator.data.stored.shard_writer import COPYING, Progress, ThisProcess, Workers, Written, write_shards
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.preparation.data_summary import reading_lines
 from orchestrator.telemetry.format.text import count, size

@@ -19,8 +19,7 @@ from actors.steps.pipeline.messages import Backward
 from benchmarks.cheating import checked_run
 from orchestrator.config.loading import load
 from orchestrator.data.best_fit import best_fit
-from orchestrator.data.samples.conversations import plan_conversations
-from orchestrator.data.samples.packing import PackedSamples
+from orchestrator.data.samples.conversations import PackedSamples, plan_conversations
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.run.reference.training import run_reference

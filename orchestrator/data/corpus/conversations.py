@@ -10,11 +10,13 @@ from typing import Any
 
 from orchestrator.data.chats.ratings import RATED_DOWN, is_rated_down
 from orchestrator.data.corpus.field_paths import matching_names
-from orchestrator.data.corpus.learning_marks import LEARNS, MEDIA, SKIPS, is_empty, marks_in, shows_picture
 from orchestrator.data.corpus.printed_values import looks_like_turns
 from orchestrator.data.corpus.reading import too_deep
 from orchestrator.data.corpus.tool_calls import described_tool, drop_undeclared_nulls, parsed
 from orchestrator.data.corpus.turns import (
+    LEARNS,
+    MEDIA,
+    SKIPS,
     BadRowError,
     LeftOutError,
     NullError,
@@ -22,11 +24,14 @@ from orchestrator.data.corpus.turns import (
     Turn,
     check_media,
     ignored,
+    is_empty,
+    marks_in,
     new_turn,
     plain_text,
     read_list,
     read_text,
     read_turns,
+    shows_picture,
 )
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic

@@ -17,8 +17,7 @@ from typing import Any, BinaryIO, cast
 from urllib.parse import quote
 
 from checkpoint.storage.urls import local_path, open_place
-from orchestrator.data.corpus.hub_requests import fetch_range
-from orchestrator.data.corpus.ranged_file import RangedFile
+from orchestrator.data.corpus.ranged_file import RangedFile, fetch_range
 from orchestrator.data.corpus.selection import Selection
 from orchestrator.data.errors import DataError
 from sharding.pretrained.retries import retried

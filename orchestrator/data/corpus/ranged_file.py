@@ -18,6 +18,11 @@ STRETCH = 1.25
 GAP_BYTES = 2**20
 """A shorter gap between two expected ranges is fetched with them, to save a request."""
 
+_PASSING_STATUSES = (408, 429, 500, 502, 503, 504)
+_RETRIES = 8
+_LONGEST_WAIT_S = 310.0
+"""The Hub counts requests in windows of five minutes."""
+
 
 class RangedFile(io.BufferedIOBase):
     """Expects to be read from beginning to end, until `expect` says otherwise. It keeps up to two blocks in memory.
@@ -111,3 +116,30 @@ def expect(file: BinaryIO, ranges: Iterable[tuple[int, int | None]], readers: in
     stream: object = file
     if isinstance(stream, RangedFile):
         stream.expect(((start, stream.size if end is None else end) for start, end in ranges), readers)
+
+
+def fetch_range(url: str, token: str | bool | None, start: int, end: int) -> bytes:
+    """Return the bytes from `start` to `end` of a file on the Hub. Raises OSError, or an error of its HTTP client.
+
+    The Hub allows far fewer calls of its API than downloads, and its file system makes several for each file that a
+    new process opens. So only the listing uses that file system, and workers download from the addresses that it gives.
+    """
+    from huggingface_hub import constants
+    from huggingface_hub.utils import build_hf_headers, hf_raise_for_status, http_backoff
+
+    response = http_backoff(
+        "GET",
+        url,
+        headers=build_hf_headers(token=token) | {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "identity"},
+        timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT,
+        max_retries=_RETRIES,
+        max_wait_time=_LONGEST_WAIT_S,
+        retry_on_status_codes=_PASSING_STATUSES,
+    )
+    hf_raise_for_status(response)
+    content: bytes = response.content
+    if response.status_code != 206:  # a mirror may ignore the range
+        content = content[start:end]
+    if len(content) != end - start:
+        raise OSError(f"the Hub has sent {len(content):,} bytes for a range of {end - start:,}")
+    return content

@@ -13,12 +13,19 @@ import shlex
 from collections.abc import Callable, Collection, Hashable
 from typing import Any
 
-from orchestrator.data.corpus.dataset_card import CARD, MAX_BYTES, TrainFiles, train_files
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.side_files import PEEKED_BYTES, address_lists, is_about, side_arrays, side_files
 from orchestrator.data.corpus.sniffing import OWN, OWN_BEGINNING
-from orchestrator.data.corpus.splits import ROWS, held_out_files, is_named_held_out
+from orchestrator.data.corpus.splits import (
+    CARD,
+    MAX_CARD_BYTES,
+    ROWS,
+    TrainFiles,
+    held_out_files,
+    is_named_held_out,
+    train_files,
+)
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
@@ -151,7 +158,7 @@ class Selection:
         paths = [path for path in paths if path not in beside and path not in arrays] if beside or arrays else paths
         if lists := address_lists(paths, peek):
             raise self._not_downloaded(root, lists)
-        card = train_files(self._peek(root + CARD, MAX_BYTES), paths) if self._has_card else TrainFiles()
+        card = train_files(self._peek(root + CARD, MAX_CARD_BYTES), paths) if self._has_card else TrainFiles()
         if card.choices:
             self._report_choices(root, card.choices)
         side = side_files(paths, peek)

@@ -1,8 +1,12 @@
-"""Reads the turns of a conversation, as the usual formats write them."""
+"""Reads the turns of a conversation, as the usual formats write them.
+
+Trainers also have keys by which they say that a row, a turn or a part is not to be learned, or that it has other media.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any
@@ -10,7 +14,6 @@ from typing import Any
 from orchestrator.data.chats.branch import UNSEEN
 from orchestrator.data.chats.markup import MARKUP, without_details
 from orchestrator.data.corpus.embedded_pictures import PICTURES, without_pictures
-from orchestrator.data.corpus.learning_marks import is_empty, marks_in, medium_in, shows_picture
 from orchestrator.data.corpus.tool_calls import calls_in, parsed
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
@@ -18,7 +21,6 @@ from orchestrator.data.notes import Topic
 Turn = dict[str, Any]
 Remarks = set[tuple[Topic, str]]
 """What the start should say about a row, as topics and kinds of `Notes`."""
-
 _CALLERS = ("function_call", "tool_call", "tool_calls")
 """Speakers whose whole text is a call, and keys of a turn that have calls."""
 _ROLES = {
@@ -31,6 +33,35 @@ _READ_KEYS = ("role", "from", "content", "value", "weight", *_CALLERS)
 """The template gets the other keys of a turn as they are."""
 _TEXT_KEYS = ("text", "value", "content")
 _TEXT_TYPES = (None, "text", "input_text", "output_text")
+
+LEARNS = frozenset(
+    [
+        "weight",
+        "label",
+        "kto_tag",
+        "train",
+        "training",
+        "trainable",
+        "learn",
+        "loss",
+        "loss_mask",
+        "loss_scale",
+        "loss_weight",
+        "step_loss_mask",
+    ]
+)
+"""These keys say with a false value or 0 that something is not to be learned."""
+SKIPS = frozenset(("mask", "masked"))
+"""The keys whose true value says that a turn is not learned."""
+DETAILS = frozenset(("train_detail", "train_details", "training_detail"))
+"""The keys that have a list of such marks for ranges of a turn's characters."""
+MEDIA = frozenset(
+    f"{medium}{ending}"
+    for medium in ("image", "video", "audio")
+    for ending in ("", "s", "_url", "_urls", "_path", "_paths")
+)
+_SHOWN_PICTURE = re.compile(r"\]\(data:image/[\w.+-]+;base64,[A-Za-z0-9+/]{64}")
+_TRUTHS = dict.fromkeys(("true", "1", "1.0", "yes"), True) | dict.fromkeys(("false", "0", "0.0", "no"), False)
 
 
 class BadRowError(Exception):
@@ -174,7 +205,7 @@ def _parts(
 
 def check_media(thing: Mapping[Any, Any]) -> None:
     """Raise LeftOutError for a row or a turn with other media. Their answers are about what the model cannot see."""
-    if key := medium_in(thing):
+    if key := _medium_in(thing):
         raise LeftOutError(f"with other media than text in '{key}'")
 
 
@@ -192,7 +223,7 @@ def read_text(value: object, where: str) -> str:
     if not isinstance(value, list):
         raise (NullError if value is None or value != value else BadRowError)(f"has no text in {where}; add it")
     for part in value:
-        if isinstance(part, Mapping) and part.get("type") in _TEXT_TYPES and not (_text_key(part) or medium_in(part)):
+        if isinstance(part, Mapping) and part.get("type") in _TEXT_TYPES and not (_text_key(part) or _medium_in(part)):
             raise BadRowError(f"has a part without the key 'text' in {where}; give its text that name")
         if not isinstance(part, str) and not (isinstance(part, Mapping) and _text_key(part)):
             raise BadRowError(f"has a part that is no text, such as an image, in {where}; take it out")
@@ -205,7 +236,7 @@ def read_text(value: object, where: str) -> str:
 
 def _text_key(part: Mapping[Any, Any]) -> str:
     if part.get("type") not in _TEXT_TYPES:
-        return "text" if part.get("text") and isinstance(part["text"], str) and not medium_in(part) else ""
+        return "text" if part.get("text") and isinstance(part["text"], str) and not _medium_in(part) else ""
     return next((key for key in _TEXT_KEYS if isinstance(part.get(key), str)), "")
 
 
@@ -214,3 +245,36 @@ def read_list(value: object, name: str) -> list[Any]:
     if not isinstance(found := parsed(value, "["), list):
         raise BadRowError(f"has no list in '{name}'; write it as a JSON array")
     return found
+
+
+def marks_in(thing: Mapping[Any, Any]) -> dict[str, bool]:
+    """Return the keys that say whether to learn something, with what they say. Other values than truths say nothing."""
+    found = {}
+    for key, value in thing.items():
+        if key in DETAILS and isinstance(value, list):
+            found[key] = all(all(marks_in(one).values()) for one in value if isinstance(one, Mapping))
+        elif (key in LEARNS or key in SKIPS) and (truth := _TRUTHS.get(str(value).strip().lower())) is not None:
+            found[key] = truth == (key in LEARNS)
+    return found
+
+
+def _medium_in(thing: Mapping[Any, Any]) -> str:
+    """Return a key that brings an image, a sound or a video, or nothing."""
+    return next((key for key, value in thing.items() if key in MEDIA and not is_empty(value)), "")
+
+
+def shows_picture(turn: Mapping[Any, Any]) -> bool:
+    """Whether a turn has a picture among its `files`, as Open WebUI writes them, or in its Markdown."""
+    files = turn.get("files")
+    for file in files if isinstance(files, list) else ():
+        if isinstance(file, Mapping) and any(
+            str(file.get(key)).startswith("image") for key in ("type", "content_type")
+        ):
+            return True
+    text = turn.get("content", turn.get("value"))
+    return isinstance(text, str) and bool(_SHOWN_PICTURE.search(text))
+
+
+def is_empty(value: object) -> bool:
+    """Whether a value says nothing. Tables have empty texts for that, and pandas has NaN."""
+    return value is None or value != value or value in ("", "[]", [], {})

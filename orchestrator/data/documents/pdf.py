@@ -16,8 +16,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, BinaryIO
 
-from orchestrator.data.documents.libraries import library
-from orchestrator.data.documents.reader_process import read_isolated
+from orchestrator.data.documents.reader_process import library, read_isolated
 from orchestrator.data.documents.right_to_left import SCRIPTS, Glyph, in_reading_order
 from orchestrator.data.documents.running_heads import without_running_heads
 from orchestrator.data.errors import DataError

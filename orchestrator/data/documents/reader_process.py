@@ -26,7 +26,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import psutil
 
@@ -140,6 +140,16 @@ def _message_of(process: subprocess.Popen[bytes]) -> bytes:
     if written == _FAILED:
         raise ChildProcessError(process.stdout.read(_MAX_REASON).decode(errors="replace"))
     return written
+
+
+def library(name: str, path: str, kind: str) -> Any:
+    """Import a library of the extra `documents`. Raises DataError, which says what to install."""
+    try:
+        return importlib.import_module(name)
+    except ImportError as error:
+        raise DataError(
+            f"{path} is {kind}, which needs the extra `documents`: pip install pypdfium2 mammoth."
+        ) from error
 
 
 def read_isolated(reader: Reader, package: str, file: BinaryIO, path: str, removed: Counter[str], limit: int) -> str:

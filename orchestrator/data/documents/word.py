@@ -11,8 +11,7 @@ from typing import Any, BinaryIO
 from xml.etree.ElementTree import ParseError
 from xml.parsers.expat import ExpatError
 
-from orchestrator.data.documents.libraries import library
-from orchestrator.data.documents.reader_process import read_isolated
+from orchestrator.data.documents.reader_process import library, read_isolated
 from orchestrator.data.documents.word_parts import MAX_COLUMNS, NUMBER, as_shown, parsed_parts
 from orchestrator.data.errors import DataError
 

@@ -1,4 +1,4 @@
-"""Divides conversations into training and validation samples. One conversation is one sample.
+"""Divides conversations into training and validation samples. One conversation is one sample, unless they are packed.
 
 The held-out ones depend on their number and the share, but not on the run's seed, as with windows.
 """
@@ -10,10 +10,13 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from actors.interface.counted_tokens import plain_ids
+from orchestrator.data.best_fit import best_fit
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.windows import check_split
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
+from sharding.packed_rows import TEXT_START
 
 Numbers = npt.NDArray[np.int64]
 
@@ -106,3 +109,32 @@ def _too_few(source: str, usable: int, seq_len: int, counts: ConversationCounts)
             f"{has} within train.seq_len={seq_len} tokens; raise it (the longest conversation has {counts.longest})."
         )
     return DataError(f"{has} of the assistant; it needs one to train on and one to hold out.")
+
+
+class PackedSamples:
+    """Training samples of several conversations each, so that almost no padding is computed or sent.
+
+    No conversation is divided among rows, and each is in exactly one.
+    """
+
+    def __init__(self, samples: ConversationSamples) -> None:
+        self._samples = samples
+        self._lengths = np.minimum(samples.trained[:, 1], samples.seq_len + 1)
+        self._rows = best_fit(self._lengths.tolist(), samples.seq_len + 1)
+        self.train = len(self._rows)
+
+    def row_lengths(self) -> list[int]:
+        """Return the tokens of the conversations in each training sample."""
+        return [int(self._lengths[row].sum()) for row in self._rows]
+
+    def train_sample(self, ids: TokenSequence, number: int) -> Tokens:
+        """Return a training sample, shape [T + 1]."""
+        row = np.full(self._samples.seq_len + 1, ~self._samples.padding, np.int32)
+        end = 0
+        for text in self._rows[number]:
+            start = end
+            end = end + self._lengths[text]
+            row[start:end] = self._samples.train_sample(ids, text)[: end - start]
+            if start:
+                row[start] = ~(plain_ids(row[start]) | TEXT_START)
+        return row

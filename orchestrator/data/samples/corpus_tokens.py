@@ -21,6 +21,7 @@ from orchestrator.data.fingerprint import (
 from orchestrator.data.lessons.lesson import Lesson
 from orchestrator.data.samples.conversations import (
     ConversationSamples,
+    PackedSamples,
 )
 from orchestrator.data.samples.description import Copies, DataDescription
 from orchestrator.data.samples.kept import Passage, locate, passages
@@ -28,7 +29,6 @@ from orchestrator.data.samples.leaks import Samples, first_tokens, without_leaks
 from orchestrator.data.samples.longer_rows import Epochs, Rows, joined
 from orchestrator.data.samples.microbatches import FirstSample, Microbatches
 from orchestrator.data.samples.mix import taken, turn
-from orchestrator.data.samples.packing import PackedSamples
 from orchestrator.data.samples.pairs import PairSamples
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.shard_split import ShardSplit

@@ -24,7 +24,7 @@ from orchestrator.data.notes import MAX_KINDS, Notes, Topic
 from orchestrator.data.stored.work_files import Extent, WorkFiles
 from orchestrator.data.tokens.id_writing import encode_documents, first_counted, text_of
 from orchestrator.data.tokens.repeats import repeat_key
-from orchestrator.data.tokens.tokenised import documents_of
+from orchestrator.data.tokens.templated import documents_of
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, Tokenizer
 
 JOB = "job"

@@ -6,7 +6,11 @@
     index-00000.table       `Tokenised.index` of conversations
     repeats-00000.table     `Tokenised.repeats`
 
-The fingerprint is a hash of the manifest, which has a hash of every other file. `merkle_blocks.py` has the blocks.
+The fingerprint is a hash of the manifest, which has a hash of every other file.
+
+A block is 1,024 ids, the first id of the next block, and its audit path in the shard's Merkle tree (as in RFC 6962,
+with BLAKE2b, and with zeros for the leaves up to a power of two). The manifest has the root. Samples are scattered over
+all shards, so a list of hashes would be fetched for nearly each of them; with the path, a sample takes one request.
 
 Version 1 is still read. Its manifest states the fingerprint of the source. Its block is 64 ids, the first id of the
 next block, and a CRC-32 that begins with the shard's hash plus the block's number. That finds accidents, not forgeries.
@@ -14,6 +18,7 @@ next block, and a CRC-32 that begins with the shard's hash plus the block's numb
 
 from __future__ import annotations
 
+import hashlib
 import json
 import zlib
 from dataclasses import asdict, dataclass
@@ -26,7 +31,6 @@ from pydantic import Field, TypeAdapter
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import manifest_fingerprint
-from orchestrator.data.stored.merkle_blocks import block_count, block_type
 from orchestrator.data.tokens.id_store import Tokens
 
 VERSION = 2
@@ -37,8 +41,11 @@ TABLE_BYTES = 2**25
 GIVEN_IDS = "ids "
 """The beginning of `Manifest.tokenizer_choice` if the source had token ids instead of text."""
 _CRC_BYTES = 4
-
 Hash = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
+
+BLOCK_TOKENS = 1024
+"""More make the paths a smaller share, which is 11 % with ids of two bytes. Fewer waste less of a short sample."""
+_HASH_BYTES = 16
 
 
 @dataclass(frozen=True)
@@ -97,7 +104,7 @@ class Manifest:
         dtype = np.dtype(self.dtype)
         if self.version == 1:
             return shard_bytes(tokens, dtype)
-        return block_count(tokens) * block_type(tokens, dtype).itemsize
+        return _block_count(tokens) * block_type(tokens, dtype).itemsize
 
     def tokens_of(self, shard: int) -> int:
         """Return the number of tokens of a shard, without the one that it repeats."""
@@ -173,3 +180,50 @@ def _checksums(rows: Tokens, shard_hash: str, first_block: int) -> Tokens:
     seed = int(shard_hash[:8], 16) + first_block
     sums = (zlib.crc32(raw[n * size : (n + 1) * size - _CRC_BYTES], (seed + n) % 2**32) for n in range(len(rows)))
     return np.fromiter(sums, np.uint32, len(rows))
+
+
+def _block_count(tokens: int) -> int:
+    """Return the number of blocks of a shard with this many tokens of its own."""
+    return -(-tokens // BLOCK_TOKENS)
+
+
+def block_type(tokens: int, dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the layout of each block of such a shard. A path begins at the leaf."""
+    depth = (_block_count(tokens) - 1).bit_length()
+    return np.dtype([("ids", dtype, BLOCK_TOKENS + 1), ("path", np.uint8, (depth, _HASH_BYTES))])
+
+
+def pack_blocks(ids: Tokens, tokens: int) -> tuple[bytes, str]:
+    """Return the file and the root of a shard. `ids` are its `tokens`, and the next one if there is any."""
+    count = _block_count(tokens)
+    padded = np.zeros(count * BLOCK_TOKENS + 1, ids.dtype)
+    padded[: len(ids)] = ids
+    blocks = np.zeros(count, block_type(tokens, ids.dtype))
+    blocks["ids"] = np.lib.stride_tricks.sliding_window_view(padded, BLOCK_TOKENS + 1)[::BLOCK_TOKENS]
+    depth = blocks["path"].shape[1]
+    level = [*map(_leaf, blocks["ids"]), *[bytes(_HASH_BYTES)] * (2**depth - count)]
+    for height in range(depth):
+        hashes = np.frombuffer(b"".join(level), np.uint8).reshape(-1, _HASH_BYTES)
+        blocks["path"][:, height] = hashes[(np.arange(count) >> height) ^ 1]
+        level = list(map(_node, level[::2], level[1::2]))
+    return blocks.tobytes(), level[0].hex()
+
+
+def checked_ids(content: bytes, layout: np.dtype[Any], root: str, first_block: int) -> Tokens | None:
+    """Return the ids of whole blocks, with the first one of the next; None if a block is not that of this root."""
+    blocks = np.frombuffer(content, layout)
+    for number, (ids, path) in enumerate(zip(blocks["ids"], blocks["path"], strict=True), first_block):
+        found = _leaf(ids)
+        for height, sibling in enumerate(map(bytes, path)):
+            found = _node(sibling, found) if number >> height & 1 else _node(found, sibling)
+        if found.hex() != root:
+            return None
+    return np.append(blocks["ids"][:, :BLOCK_TOKENS], blocks["ids"][-1, BLOCK_TOKENS:])
+
+
+def _leaf(ids: Tokens) -> bytes:
+    return hashlib.blake2b(b"\0" + ids.tobytes(), digest_size=_HASH_BYTES).digest()
+
+
+def _node(left: bytes, right: bytes) -> bytes:
+    return hashlib.blake2b(b"\1" + left + right, digest_size=_HASH_BYTES).digest()

@@ -1,9 +1,10 @@
 """Tokenises a corpus into shards at a URL, as tasks that this process or a cluster runs.
 
 Where a shard begins depends on the tokens of all text before it. So tasks first encode the corpus into working files
-(`segments.py`; `id_segments.py` copies a source of token ids),
-then find its equal documents (`repeat_shuffle.py`), and last cut the shards (`shard_cutting.py`). The
-driver sees only counts and hashes, a few hundred bytes for each 32 MB of text. No file depends on who runs the tasks.
+(`segments.py`; `id_segments.py` copies a source of token ids), and then find its equal documents (`repeat_shuffle.py`).
+The lengths of all segments are known by then, so the last tasks each cut one shard with exactly the ids that one
+process would put there. The driver sees only counts and hashes, a few hundred bytes for each 32 MB of text. No file
+depends on who runs the tasks.
 
 Every attempt starts all tasks, and one that finds its receipt returns at once (`work_files.py`). The manifest is
 written last, and then the working files are deleted.
@@ -17,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
@@ -49,30 +50,28 @@ from orchestrator.data.stored.segments import (
     merged_notes,
     not_shared,
 )
-from orchestrator.data.stored.shard_cutting import Cut, write_cut
 from orchestrator.data.stored.shard_format import (
     GIVEN_IDS,
     TABLE_BYTES,
     VERSION,
     Counts,
     Manifest,
+    pack_blocks,
     parse_manifest,
     shard_name,
     table_name,
 )
 from orchestrator.data.stored.shards import Shards, find_shards
-from orchestrator.data.stored.work_files import Extent, WorkFiles, receipt_name, spans
-from orchestrator.data.stored.workers import ThisProcess, Workers
+from orchestrator.data.stored.work_files import Extent, Span, WorkFiles, receipt_name, spans
 from orchestrator.data.tokens.id_store import dtype_for
 from orchestrator.data.tokens.id_writing import CONVERSATION_IDS, text_of
 from orchestrator.data.tokens.model_tokenizer import SENTENCEPIECE_FILE, sentencepiece_file
-from orchestrator.data.tokens.templated import begin_written
-from orchestrator.data.tokens.tokenised import TokenizerChoice, cache_folder, documents_of, empty_source
+from orchestrator.data.tokens.templated import begin_written, documents_of
+from orchestrator.data.tokens.tokenised import TokenizerChoice, cache_folder, empty_source
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer
 
 T = TypeVar("T")
 R = TypeVar("R")
-
 SHARD_TOKENS = 2**24
 """More take more memory, and an interruption loses more. Fewer make the manifest larger, which everyone reads."""
 ENOUGH_TOKENS = 2**26
@@ -290,7 +289,7 @@ class _Job:
             *_table_cuts("repeats", [one.table for one in repeats]),
         ]
         done = replace(done, doing="Writing shards")
-        written = self._map(partial(write_cut, self._work, dtype.str), cuts, len(cuts), done)
+        written = self._map(partial(_write_cut, self._work, dtype.str), cuts, len(cuts), done)
         shards = sum(bool(cut.tokens) for cut in cuts)
         tables = {one.file: (one.stop, one.hash) for one, _ in written[shards:]}
         kind: Any = dtype.str
@@ -494,3 +493,52 @@ def _without_copies(whole: Counts, repeats: Sequence[RunRepeats]) -> Counts | No
 
 def _is_working_file(name: str) -> bool:
     return bool(SHARD_FILE.fullmatch(name)) or name.startswith(TEMPORARY_PREFIX)
+
+
+@dataclass(frozen=True)
+class Cut:
+    """A file to be written."""
+
+    file: str
+    span: Span
+    tokens: int = 0
+    """Those of a shard, without the one that it repeats; 0 for a table."""
+
+
+def _write_cut(work: WorkFiles, dtype: str, cut: Cut) -> tuple[Extent, bool]:
+    """Return the whole file with its hash for the manifest, and whether an earlier attempt has written it.
+
+    Raises DataError and StoreError.
+    """
+    name = cut.file.partition(".")[0] + "-final"
+    if finished := work.recall(name, Extent):
+        return finished, True
+    content = work.read_span(cut.span)
+    content, hashed = (
+        pack_blocks(np.frombuffer(content, dtype), cut.tokens) if cut.tokens else (content, digest(content))
+    )
+    work.store.put(cut.file, content)
+    written = Extent(cut.file, 0, len(content), hashed)
+    work.remember(name, written, [written])
+    return written, False
+
+
+class Workers(Protocol):
+    """Runs tasks. A task may be run twice, so it must be idempotent."""
+
+    @property
+    def count(self) -> int:
+        """The number of tasks that can run at the same time."""
+
+    def run(self, task: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[int, R]]:
+        """Yield the number and the result of each item, in any order. Raises what a task raises."""
+
+
+class ThisProcess:
+    """Implements `Workers`, with one task after the other."""
+
+    count = 1
+
+    def run(self, task: Callable[[T], R], items: Iterable[T]) -> Iterator[tuple[int, R]]:
+        """Yield the number and the result of each item."""
+        return enumerate(map(task, items))

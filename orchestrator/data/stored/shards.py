@@ -22,14 +22,16 @@ from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.stored.joined_ids import JoinedIds, without_ranges
-from orchestrator.data.stored.merkle_blocks import BLOCK_TOKENS, block_type, checked_ids
 from orchestrator.data.stored.place import NoAnswerError, Place, side_by_side
 from orchestrator.data.stored.shard_format import (
     BLOCK,
+    BLOCK_TOKENS,
     GIVEN_IDS,
     TABLE_BYTES,
     Manifest,
     block_bytes,
+    block_type,
+    checked_ids,
     parse_manifest,
     shard_name,
     table_name,

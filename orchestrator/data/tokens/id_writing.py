@@ -1,9 +1,15 @@
-"""Writes the file of ids of a corpus: texts one after the other, or conversations with an index."""
+"""Writes the file of ids of a corpus: texts one after the other, or conversations with an index.
+
+Texts are encoded in batches on all cores, in memory that does not grow with their number.
+"""
 
 from __future__ import annotations
 
 import array
+import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import IO, Any
@@ -15,18 +21,27 @@ from orchestrator.data.corpus.conversations import Conversation, Document
 from orchestrator.data.digest import RunningDigest, digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import corpus_fingerprint
-from orchestrator.data.notes import Notes
+from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.answers import ConversationEncoder
-from orchestrator.data.tokens.batches import BATCH_CHARACTERS, encoded_texts
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.fit import Fit
+from orchestrator.data.tokens.pieces import Piece, pieces
 from orchestrator.data.tokens.repeats import finding_repeats
-from orchestrator.data.tokens.tokenizer import Tokenizer
+from orchestrator.data.tokens.tokenizer import Ids, SubwordTokenizer, Tokenizer
+from sharding.limits import allowed_cores
 
 CONVERSATION_IDS = np.dtype("<i4")
 Encoded = Iterable[tuple[Document, bytes]]
 """Documents with their ids."""
+
+BATCH_CHARACTERS = 2**17 * min(max(allowed_cores(), 2), 8)
+"""Two batches are in memory, each with 30 to 100 times this size."""
+_PIECE_COST = 64
+"""What a piece takes beside its text, in characters."""
+_Batch = list[tuple[Piece, bytes | None]]
+"""The last piece of a document has that document beside it."""
+_EXAMINED_BYTES = 2**18
+_LIKE_A_NAME = re.compile(rb"<[^<>\s]{1,40}>|\[[/A-Z_]{2,24}\]")
 
 
 @dataclass(frozen=True)
@@ -123,7 +138,7 @@ def text_ids(
 ) -> Iterator[tuple[Document, bytes]]:
     """Yield each text with its ids as `id_store.dtype_for` has them: a model's first token, the text, the separator."""
     dtype = id_store.dtype_for(tokenizer.vocab_size)
-    fit = Fit(tokenizer, notes)
+    fit = _Fit(tokenizer, notes)
     beginning, separator = (
         np.array([] if token is None else [token], dtype).tobytes()
         for token in (tokenizer.beginning, tokenizer.separator)
@@ -144,7 +159,7 @@ def conversation_ids(
 ) -> Iterator[tuple[Document, bytes]]:
     """Yield each conversation with the ids that its template writes, as `<i4`; those that do not count are `~id`."""
     encoder = ConversationEncoder(ChatTokenizer(tokenizer), notes)
-    fit = Fit(tokenizer, notes)
+    fit = _Fit(tokenizer, notes)
     conversations = _as_conversations(documents)
     for stored, conversation in zip(known, conversations, strict=False):
         fit.add(conversation.text(), plain_ids(np.frombuffer(stored, "<i4", len(stored) // 4)), names_are_text=False)
@@ -191,3 +206,82 @@ def _mixed(conversation: Conversation, side: str) -> DataError:
         f"{conversation.place} is a conversation, but the row or file {side} it is plain text; a run trains on one "
         "kind, so name only that in data.source, for example with a pattern such as DIR/*.jsonl."
     )
+
+
+def encoded_texts(documents: Iterable[bytes], tokenizer: Tokenizer) -> Iterator[tuple[bytes, Ids]]:
+    """Yield each document with the ids that `tokenizer.encode` gives it, in order. Raises DataError."""
+    if not isinstance(tokenizer, SubwordTokenizer):
+        yield from ((document, tokenizer.encode(document)) for document in documents)
+        return
+    parts: list[Ids] = []
+    for batch, encoded in _encoded(_batches(documents, tokenizer), tokenizer):
+        for (piece, document), ids in zip(batch, encoded, strict=True):
+            parts.append(ids[piece.context :])
+            if document is not None:
+                yield document, parts[0] if len(parts) == 1 else np.concatenate(parts)
+                parts = []
+
+
+def _batches(documents: Iterable[bytes], tokenizer: SubwordTokenizer) -> Iterator[_Batch]:
+    batch: _Batch = []
+    size = 0
+    for document in documents:
+        for piece in pieces(document.decode("utf-8", "replace"), tokenizer.ids_of, tokenizer.word_ends):
+            if size >= BATCH_CHARACTERS:
+                yield batch
+                batch = []
+                size = 0
+            batch.append((piece, None))
+            size += len(piece.text) + _PIECE_COST
+        batch[-1] = (batch[-1][0], document)
+    if batch:
+        yield batch
+
+
+def _encoded(batches: Iterable[_Batch], tokenizer: SubwordTokenizer) -> Iterator[tuple[_Batch, list[Ids]]]:
+    """Encode a batch while the one before is written and the next one is read."""
+    waiting: list[tuple[_Batch, Future[list[Ids]]]] = []
+    with ThreadPoolExecutor(2, "tokenizer") as pool:
+        for batch in batches:
+            waiting.append((batch, pool.submit(tokenizer.encode_batch, [piece.text for piece, _ in batch])))
+            if len(waiting) == 2:
+                done, result = waiting.pop(0)
+                yield done, result.result()
+        for done, result in waiting:
+            yield done, result.result()
+
+
+class _Fit:
+    """Counts the signs that a tokenizer does not fit a corpus. It is shown each document with its ids."""
+
+    def __init__(self, tokenizer: Tokenizer, notes: Notes) -> None:
+        self._tokenizer = tokenizer if isinstance(tokenizer, SubwordTokenizer) else None
+        self._notes = notes
+        self._names = {name.encode() for name in self._tokenizer.special_names} if self._tokenizer else set()
+        self._characters: Counter[str] = Counter()
+        self._left = _EXAMINED_BYTES
+
+    def add(self, text: bytes, ids: Ids, *, names_are_text: bool = True) -> None:
+        """Count unknown tokens, and names of special tokens that were encoded as plain text."""
+        if self._tokenizer is None:
+            return
+        if self._tokenizer.unknown is not None:
+            self._notes.add(Topic.UNKNOWN, number=int(np.count_nonzero(ids == self._tokenizer.unknown)))
+        if names_are_text and (b"<" in text or b"[" in text):
+            for found in _LIKE_A_NAME.finditer(text):
+                if found[0] in self._names:
+                    self._notes.add(Topic.SPECIAL, example=found[0].decode())
+        if self._left > 0:
+            self._characters.update(text[: self._left].decode("utf-8", "ignore"))
+            self._left -= len(text)
+
+    def finish(self) -> None:
+        """Count the letters of the first documents that get no id: BPE without an unknown token drops them."""
+        if self._tokenizer is None:
+            return
+        letters = {letter: number for letter, number in self._characters.most_common() if letter.isalnum()}
+        ids_of = self._tokenizer.ids_of
+        unknown = self._tokenizer.unknown
+        if dropped := [one for one in letters if (ids := ids_of(one)) == ids_of(2 * one) and unknown not in ids]:
+            share = sum(letters[letter] for letter in dropped) / sum(letters.values())
+            self._notes.add(Topic.DROPPED, example="".join(dropped[:5]), number=max(1, round(1000 * share)))

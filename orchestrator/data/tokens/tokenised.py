@@ -14,6 +14,7 @@ from typing import BinaryIO, TypeVar
 import numpy as np
 
 from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import user_folder
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.conversations import Document
@@ -23,20 +24,22 @@ from orchestrator.data.errors import DataError, all_held_out
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
-from orchestrator.data.tokens.building import one_builder
-from orchestrator.data.tokens.held_out import held_out_identities, without_held_out
 from orchestrator.data.tokens.id_writing import WrittenIds, text_of, write_ids
-from orchestrator.data.tokens.marks import split_at_marks
 from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer, with_template
 from orchestrator.data.tokens.repeats import REPEAT
-from orchestrator.data.tokens.templated import with_written_rows
-from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, Tokenizer, restore
+from orchestrator.data.tokens.templated import (
+    documents_of,
+    held_out_identities,
+)
+from orchestrator.data.tokens.tokenizer import ByteTokenizer, Tokenizer, restore
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-
 _FORMAT = "11"
 """Format version of the cache. Increase it when the same corpus gives other ids or another record."""
+
+_BUILD_TIMEOUT_S = 1800.0
+"""Maximum wait for another process's build. Longer: a hung process blocks the others. Shorter: work is done twice."""
 
 
 @dataclass(frozen=True)
@@ -114,36 +117,6 @@ def without_copies(whole: Tokenised, config: DataConfig, on_build: Callable[[], 
 def key_without_copies(key: str) -> str:
     """Return the key of what `without_copies` makes of the corpus with this key."""
     return digest(key, "without copies")
-
-
-def documents_of(
-    corpus: Corpus,
-    config: DataConfig,
-    notes: Notes,
-    tokenizer: Tokenizer | None = None,
-    are_written: bool | None = None,
-) -> Iterable[Document]:
-    """Return the documents that are encoded: those of the corpus, divided at end-of-text marks, and not held out.
-
-    `are_written` is that of `with_written_rows`.
-    """
-    documents = _divided(corpus, config, notes, tokenizer, are_written)
-    if not config.sources_left_out:
-        return documents
-    return without_held_out(documents, config, notes, lambda held: _divided(held, config, Notes(), tokenizer, None))
-
-
-def _divided(
-    corpus: Corpus, config: DataConfig, notes: Notes, tokenizer: Tokenizer | None, are_written: bool | None
-) -> Iterable[Document]:
-    if not config.split_at_marks:
-        return corpus
-    if not isinstance(tokenizer, SubwordTokenizer):
-        return split_at_marks(corpus, notes)
-    names = tokenizer.special_tokens
-    documents = with_written_rows(corpus, tokenizer, notes, are_written) if tokenizer.settings else corpus
-    first = "" if tokenizer.beginning is None else names["bos_token"]
-    return split_at_marks(documents, notes, names.get("eos_token", ""), first)
 
 
 def not_copies(documents: Iterable[tuple[int, T]], repeats: id_store.Tokens) -> Iterator[T]:
@@ -305,3 +278,21 @@ def _writable(folder: Path) -> Iterator[None]:
         raise DataError(f"the cache folder {folder} lost a file ({miss}); set data.cache to another.") from miss
     except OSError as error:
         raise DataError(f"the cache folder {folder} cannot be written ({error}); set data.cache to another.") from error
+
+
+@contextmanager
+def one_builder(path: Path, timeout_s: float = _BUILD_TIMEOUT_S) -> Iterator[None]:
+    """Hold a lock on the file `path` while building. Others wait for up to `timeout_s` seconds, then build as well.
+
+    The lock only saves work: files are written atomically, so two processes may build at the same time, as they do on
+    file systems without locks. Raises OSError when the lock file cannot be created.
+    """
+    lock = FileLock(path)
+    if not lock.acquire():
+        log.info("another process is tokenising the corpus; waiting for %s", path)
+        if not lock.wait(timeout_s):
+            log.warning("another process has held %s until the deadline; building without it", path)
+    try:
+        yield
+    finally:
+        lock.release(delete=True)

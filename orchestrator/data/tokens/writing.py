@@ -10,8 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from orchestrator.data.corpus.conversations import Conversation
-from orchestrator.data.corpus.learning_marks import marks_in
-from orchestrator.data.corpus.turns import Turn, ignored
+from orchestrator.data.corpus.turns import Turn, ignored, marks_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.tokens.chat_template import TemplateError

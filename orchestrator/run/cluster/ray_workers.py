@@ -27,7 +27,7 @@ TASKS_PER_CPU = 2
 
 
 class RayWorkers:
-    """Implements `orchestrator.data.stored.workers.Workers` in a process that is connected to Ray."""
+    """Implements `orchestrator.data.stored.shard_writer.Workers` in a process that is connected to Ray."""
 
     @property
     def count(self) -> int:

@@ -20,8 +20,7 @@ import pytest
 from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens import id_store, tokenised
-from orchestrator.data.tokens.building import one_builder
-from orchestrator.data.tokens.tokenised import cache_folder, open_tokenised
+from orchestrator.data.tokens.tokenised import cache_folder, one_builder, open_tokenised
 from tests.orchestrator.data.conftest import TEXT
 
 OPEN = (

@@ -14,7 +14,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import describe
-from orchestrator.data.tokens import batches, pieces
+from orchestrator.data.tokens import id_writing, pieces
 from orchestrator.data.tokens.tokenised import open_tokenised
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 from orchestrator.run.preparation.data_summary import data_lines
@@ -77,10 +77,10 @@ def test_pieces_and_batches_give_the_ids_of_whole_documents(kind, monkeypatch):
     library.enable_padding(length=50)
     library.enable_truncation(20)
     tokenizer = SubwordTokenizer(library.to_str(), kind)
-    monkeypatch.setattr(batches, "BATCH_CHARACTERS", 2000)
-    monkeypatch.setattr(batches, "pieces", functools.partial(pieces.pieces, size=300))
-    assert len(list(batches.pieces(whole[0], tokenizer.ids_of, tokenizer.word_ends))) > 20
-    assert [ids.tolist() for _, ids in batches.encoded_texts(map(str.encode, whole), tokenizer)] == expected
+    monkeypatch.setattr(id_writing, "BATCH_CHARACTERS", 2000)
+    monkeypatch.setattr(id_writing, "pieces", functools.partial(pieces.pieces, size=300))
+    assert len(list(id_writing.pieces(whole[0], tokenizer.ids_of, tokenizer.word_ends))) > 20
+    assert [ids.tolist() for _, ids in id_writing.encoded_texts(map(str.encode, whole), tokenizer)] == expected
 
 
 def test_a_word_without_end_is_refused(monkeypatch):

@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 
 from orchestrator.data.tokens import id_store
-from orchestrator.data.tokens.building import one_builder
 from orchestrator.data.tokens.id_store import (
     CacheMissError,
     CorpusRecord,
@@ -23,6 +22,7 @@ from orchestrator.data.tokens.id_store import (
     paths,
     save_record,
 )
+from orchestrator.data.tokens.tokenised import one_builder
 
 RECORD = CorpusRecord(5, 2, 3, 256, "<u1", "print", "", "")
 

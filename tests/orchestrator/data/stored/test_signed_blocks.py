@@ -16,8 +16,7 @@ import pytest
 from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.errors import DataError
-from orchestrator.data.stored.merkle_blocks import BLOCK_TOKENS, block_type, checked_ids, pack_blocks
-from orchestrator.data.stored.shard_format import packed
+from orchestrator.data.stored.shard_format import BLOCK_TOKENS, block_type, checked_ids, pack_blocks, packed
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.stored.source_digest import open_signed, source_digest, unchecked_sources
 from orchestrator.run.preparation.resolve import resolve_data
