@@ -88,6 +88,12 @@ def started(command: list[str], folder: Path, **variables: str) -> Iterator[psut
 
 @pytest.fixture
 def head(monkeypatch: pytest.MonkeyPatch) -> Iterator[Head]:
+    with started_head(RAY, monkeypatch) as running:
+        yield running
+
+
+@contextlib.contextmanager
+def started_head(ray: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Head]:
     """Ray opens its folder to all users, so it is inside a private one. Paths of sockets must be short."""
     use_token()
     monkeypatch.delenv("RAY_worker_niceness", raising=False)
@@ -109,7 +115,7 @@ def head(monkeypatch: pytest.MonkeyPatch) -> Iterator[Head]:
             "RAY_metrics_report_interval_ms": "1000",
             "RAY_JOB_STOP_WAIT_TIME_S": "30",
         }
-        with started([RAY, "start", "--head", "--block", *options], folder, **variables) as process:
+        with started([ray, "start", "--head", "--block", *options], folder, **variables) as process:
             log = folder / "ray.log"
 
             def has_started() -> bool:
