@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 
 from actors.interface.status import MeshStatus
+from actors.limits.allowance import LEAVE
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import member_key, member_trustee
 from orchestrator.artifacts.trustee.sealed_run import owner_key
@@ -15,6 +16,7 @@ from orchestrator.club.folder.missed_records import MissedRecords
 from orchestrator.club.folder.wanted_scores import WantedScores, standing_grant
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.inference.evaluation.scheduled import Evaluations
+from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.features.extension import SiteKind
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.participants.report import continues_report
@@ -25,6 +27,8 @@ from orchestrator.telemetry.ledger.genesis import Genesis
 class ClubSite(SiteKind):
     """The machine of a club's host, or of one of its members."""
 
+    refuses_finished_run = False  # the run may still lack its last checkpoint
+    shows_scores = False  # the club says them when its version is ready
     first_phase = "starting"
     is_patient = True
     rests = True
@@ -33,6 +37,11 @@ class ClubSite(SiteKind):
 
     def __init__(self, *, trains: bool) -> None:
         self.needs_warnings = not trains  # the host has seen those of a training run while she gathered its members
+
+    def why_another_run_follows(self, config: RunConfig) -> str:
+        """Labs go on with another cut, unless this one leaves."""
+        is_leaving = INTERRUPTED.is_set() or (config.site.folder / LEAVE).exists()
+        return "the run of this cut has ended" if config.mesh.hands_over and not is_leaving else ""
 
     def trustees(
         self, start: RunConfig, notify: Callable[[str], None], *, is_chosen: bool

@@ -2,6 +2,9 @@
 
 The participants train by themselves. The driver observes them and replaces lost ones. It ends what it started, however
 it ends itself.
+
+The file reads in the order of a run: `run` and `_start` resolve the config and claim the run's places, and `Driver.run`
+connects to Ray, launches, watches and ends.
 """
 
 from __future__ import annotations
@@ -311,6 +314,13 @@ class Driver:
                 self._close_report(start, resumes, outcome, failure)
         return self._show_end(outcome, failure)
 
+    # Before the launch
+
+    def _context(self, config: RunConfig) -> DriverContext:
+        is_named = self._config.checkpoint.resumed is not None
+        has_attached = self._living is not None
+        return DriverContext(config, self._folder, self.telemetry, self._say, self._started, is_named, has_attached)
+
     def _set_up(self, start: RunConfig, terminal: int | None, resumes: bool) -> None:
         """Connect to Ray, unless that was done to find a living site. Then open the report, and leave the note."""
         config = self._config
@@ -324,49 +334,6 @@ class Driver:
         self._note = _write_note(config, self._cluster, self._settings)
         for feature in self._features:
             feature.connected()
-
-    def _release(self, outcome: str, failure: str) -> None:
-        """End the features, the participants and the local cluster, as far as they have begun."""
-        if self._supervisor is not None and not is_cluster_gone():
-            self._supervisor.close()
-        for feature in self._features:
-            feature.close()
-        if self._has_taken_over:
-            self._end_site(outcome, failure)
-        else:  # the living site goes on as before, and writes the report
-            self.telemetry.withdraw()
-        disconnect()
-        if self._cluster is None:
-            return
-        if outcome == "failed":
-            with contextlib.suppress(OSError):
-                self._cluster.save_errors(self._folder / LIBRARY_LOG)
-        self._cluster.close()
-
-    def _close_report(self, start: RunConfig, resumes: bool, outcome: str, failure: str) -> None:
-        self._open_report(start, resumes)  # the run may have failed before that
-        self.telemetry.run_continues = self.is_outlived
-        for feature in self._features:
-            feature.ended()
-        self.telemetry.finish(outcome, failure)
-
-    def _end_site(self, outcome: str, failure: str) -> None:
-        """End the participants, and delete the files of the run that this machine no longer needs."""
-        has_ray = not is_cluster_gone()
-        if has_ray:
-            self._end_for_guests(outcome, failure)
-            end_participants(self._started, quick=outcome == "stopped")
-            for feature in self._features:
-                feature.released()
-        if self._note is not None:  # the run id was free on this cluster, so its files are those of this run
-            _delete_files(self._config, self._note)
-        if has_ray and self._cluster is not None and outcome == "stopped":  # `tessera stop` may still be asking
-            wait_while_kept()
-
-    def _context(self, config: RunConfig) -> DriverContext:
-        is_named = self._config.checkpoint.resumed is not None
-        has_attached = self._living is not None
-        return DriverContext(config, self._folder, self.telemetry, self._say, self._started, is_named, has_attached)
 
     def _open_report(self, start: RunConfig, resumes: bool) -> None:
         """Open the report files, once. A start with new journals first keeps the steps of the old ones."""
@@ -390,53 +357,7 @@ class Driver:
             feature.prepared(start)
         return start
 
-    @property
-    def _only_cut_ends(self) -> bool:
-        """Whether a stop leaves this lab's command running, which then says what follows."""
-        is_leaving = INTERRUPTED.is_set() or (self._site.folder / LEAVE).exists()
-        return self._config.mesh.hands_over and not is_leaving
-
-    def _why_stopped(self) -> str:
-        """A guest that leaves does not stop the run."""
-        if self._site.returns and self._only_cut_ends:
-            return "the run of this cut has ended"
-        if self._site.returns:
-            is_asked = INTERRUPTED.is_set() or self.telemetry.stop_requested
-            if is_asked or any((self._site.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
-                return "only on this machine"
-            return self._kind.stopped_by_others
-        if self._site.is_awaited and self.is_outlived and INTERRUPTED.is_set():
-            return "only at this site. The same command brings it back, and `tessera stop` ends the run for all"
-        return "its participants have left, and others continue the run" if self.is_outlived else "stopped by a user"
-
-    def _show_end(self, outcome: str, failure: str) -> int:
-        """Print how the run ended, and where its report and its checkpoint are; return the exit code."""
-        config = self._config
-        telemetry = self.telemetry
-        console = self._console
-        finished = outcome == "finished"
-        if not telemetry.outcome_shown:
-            self._say(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
-        if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
-            self._say(f"Log of Ray and the participants: {log}")
-        if not self._kind.shows_results:
-            return EXIT_CODES[outcome]
-        is_complete = show_report(telemetry, self._folder, console, has_curves=self._site.trains)
-        events = telemetry.events()
-        last = telemetry.last_commit
-        goes_on = self.is_outlived
-        if not self._site.trains or (outcome == "stopped" and self._site.returns and self._only_cut_ends):
-            return EXIT_CODES[outcome]
-        if finished:
-            show_scores(config, self._folder, console)
-        is_kept = show_checkpoint(
-            config, events, finished=finished, console=console, last_commit=last, continues=goes_on
-        )
-        if finished and is_kept and is_saved(config, events):
-            delete_snapshots(one.spec for one in self._started)
-        if finished and is_kept and has_store(config) and self._site.chooses_start and not console.quiet:
-            show_model_in_use(config, console)
-        return EXIT_CODES["failed" if finished and not (is_complete and is_kept) else outcome]
+    # The run, from the outermost loop to the launch
 
     def _train_on_any_nodes(self, start: RunConfig, claims: contextlib.ExitStack) -> str:
         """Do what `_train` does, and start the run again whenever its supervisor finds that it cannot go on."""
@@ -528,6 +449,42 @@ class Driver:
                 feature.finish()
         return outcome
 
+    def _participants(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
+        """Launch this site's participants, or take over the living ones. Return how the run has begun."""
+        living = self._living
+        if living is None or config is not living.config:  # the second: a start again, after a damaged checkpoint
+            return self._launch(config, report)
+        self._started.extend(living.participants)
+        return living.genesis
+
+    def _launch(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
+        """Launch this site's participants, and all of them again if one dies meanwhile. Raises CannotStartError."""
+        launches = 0
+        while True:
+            launches += 1
+            try:
+                if self._supervisor is not None:
+                    return self._supervisor.launch(config, report)
+                return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
+            except RecomputingNeededError:
+                if config.local.recomputes:  # an override forbids it
+                    raise
+                config = dataclasses.replace(config, local=recomputing(config.local))
+                self.telemetry.report(LaunchedRecomputing())
+                end_participants(self._started)
+                self._started.clear()
+                launches -= 1
+                continue
+            except DiedAtStartError as error:
+                why = str(error).rstrip(".")
+            if launches == MAX_LAUNCHES:
+                raise CannotStartError(
+                    f"{why}. Each of {launches} starts has lost a process. Check that its machine has enough memory."
+                )
+            self.telemetry.report(LaunchRepeated(why))
+            end_participants(self._started)
+            self._started.clear()
+
     def _monitor(
         self,
         config: RunConfig,
@@ -565,6 +522,8 @@ class Driver:
             supervise=None if self._supervisor is None else self._supervisor.poll,
         )
 
+    # The end
+
     def _end_early(self, config: RunConfig, monitor: RunMonitor, interrupt: KeyboardInterrupt) -> OnSignal:
         """Act on a signal, or on a program's request to stop. Return what it has meant."""
         is_request = isinstance(interrupt, StopRequestedError)
@@ -588,41 +547,49 @@ class Driver:
         ending.stop_run()
         return OnSignal.STOP_RUN
 
-    def _participants(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
-        """Launch this site's participants, or take over the living ones. Return how the run has begun."""
-        living = self._living
-        if living is None or config is not living.config:  # the second: a start again, after a damaged checkpoint
-            return self._launch(config, report)
-        self._started.extend(living.participants)
-        return living.genesis
+    def _why_stopped(self) -> str:
+        """A guest that leaves does not stop the run."""
+        if why := self._kind.why_another_run_follows(self._config):
+            return why
+        if self._site.returns:
+            is_asked = INTERRUPTED.is_set() or self.telemetry.stop_requested
+            if is_asked or any((self._site.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
+                return "only on this machine"
+            return self._kind.stopped_by_others
+        if self._site.is_awaited and self.is_outlived and INTERRUPTED.is_set():
+            return "only at this site. The same command brings it back, and `tessera stop` ends the run for all"
+        return "its participants have left, and others continue the run" if self.is_outlived else "stopped by a user"
 
-    def _launch(self, config: RunConfig, report: ReportOpener) -> Genesis | None:
-        """Launch this site's participants, and all of them again if one dies meanwhile. Raises CannotStartError."""
-        launches = 0
-        while True:
-            launches += 1
-            try:
-                if self._supervisor is not None:
-                    return self._supervisor.launch(config, report)
-                return launch(config, report, self.telemetry.phase, self._started, self.telemetry.report)
-            except RecomputingNeededError:
-                if config.local.recomputes:  # an override forbids it
-                    raise
-                config = dataclasses.replace(config, local=recomputing(config.local))
-                self.telemetry.report(LaunchedRecomputing())
-                end_participants(self._started)
-                self._started.clear()
-                launches -= 1
-                continue
-            except DiedAtStartError as error:
-                why = str(error).rstrip(".")
-            if launches == MAX_LAUNCHES:
-                raise CannotStartError(
-                    f"{why}. Each of {launches} starts has lost a process. Check that its machine has enough memory."
-                )
-            self.telemetry.report(LaunchRepeated(why))
-            end_participants(self._started)
-            self._started.clear()
+    def _release(self, outcome: str, failure: str) -> None:
+        """End the features, the participants and the local cluster, as far as they have begun."""
+        if self._supervisor is not None and not is_cluster_gone():
+            self._supervisor.close()
+        for feature in self._features:
+            feature.close()
+        if self._has_taken_over:
+            self._end_site(outcome, failure)
+        else:  # the living site goes on as before, and writes the report
+            self.telemetry.withdraw()
+        disconnect()
+        if self._cluster is None:
+            return
+        if outcome == "failed":
+            with contextlib.suppress(OSError):
+                self._cluster.save_errors(self._folder / LIBRARY_LOG)
+        self._cluster.close()
+
+    def _end_site(self, outcome: str, failure: str) -> None:
+        """End the participants, and delete the files of the run that this machine no longer needs."""
+        has_ray = not is_cluster_gone()
+        if has_ray:
+            self._end_for_guests(outcome, failure)
+            end_participants(self._started, quick=outcome == "stopped")
+            for feature in self._features:
+                feature.released()
+        if self._note is not None:  # the run id was free on this cluster, so its files are those of this run
+            _delete_files(self._config, self._note)
+        if has_ray and self._cluster is not None and outcome == "stopped":  # `tessera stop` may still be asking
+            wait_while_kept()
 
     def _end_for_guests(self, outcome: str, failure: str) -> None:
         """Tell members at other sites that the run has ended: they would wait for these participants for ever."""
@@ -637,47 +604,41 @@ class Driver:
             calls = [participant.actor.stop.remote(why, save=False, failed=failed) for participant in self._started]
             ray.wait(calls, num_returns=len(calls), timeout=0.5)
 
+    def _close_report(self, start: RunConfig, resumes: bool, outcome: str, failure: str) -> None:
+        self._open_report(start, resumes)  # the run may have failed before that
+        self.telemetry.run_continues = self.is_outlived
+        for feature in self._features:
+            feature.ended()
+        self.telemetry.finish(outcome, failure)
 
-def _note_interrupt(interrupt: KeyboardInterrupt) -> str:
-    """Remember a signal for the command, and return why the run has stopped."""
-    if isinstance(interrupt, StoppedByCommandError):
-        return "stopped by a user"
-    if isinstance(interrupt, StopRequestedError):
-        return "stopped by the program that has started it"
-    INTERRUPTED.set()
-    return "the driver was interrupted"
-
-
-def _explanation(error: Exception) -> str:
-    """Return the report's sentence for an error that has failed the run."""
-    if isinstance(error, EXPLAINED_ERRORS):
-        return str(innermost_cause(error))  # what Ray passes on has the same class, and a traceback as text
-    if isinstance(error, ray.exceptions.RayTaskError):
-        return reason(error) if is_explained(error) else f"A participant failed: {reason(error)}"
-    if isinstance(error, ray.exceptions.RayError):
-        return f"Ray failed: {reason(error)}"
-    if isinstance(error, OSError):  # the disk is full, or a folder cannot be written
-        return str(error)
-    return reason(error)
-
-
-def _loss_check(config: RunConfig, expected: float | None) -> Callable[[CommitRecord], None]:
-    """Return a function that fails the run if its first loss shows that the resumed parameters have diverged."""
-    resumed = config.checkpoint.resumed
-    fine_tuning = bool(config.model.pretrained_hash)
-
-    def check(record: CommitRecord) -> None:
-        if expected is None or resumed is None or record.step != resumed.commit or record.loss is None:
-            return
-        # A liar can report any loss.
-        if is_far_above(record.loss, expected, fine_tuning=fine_tuning) and not config.consensus.liars:
-            raise RunFailedError(
-                f"the parameters of the checkpoint of commit {resumed.commit} have diverged: their loss is "
-                f"{record.loss:.3g}, but was {expected:.3g} one step before",
-                (resumed.timeline, resumed.commit),
-            )
-
-    return check
+    def _show_end(self, outcome: str, failure: str) -> int:
+        """Print how the run ended, and where its report and its checkpoint are; return the exit code."""
+        config = self._config
+        telemetry = self.telemetry
+        console = self._console
+        finished = outcome == "finished"
+        if not telemetry.outcome_shown:
+            self._say(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
+        if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
+            self._say(f"Log of Ray and the participants: {log}")
+        if not self._kind.shows_results:
+            return EXIT_CODES[outcome]
+        is_complete = show_report(telemetry, self._folder, console, has_curves=self._site.trains)
+        events = telemetry.events()
+        last = telemetry.last_commit
+        goes_on = self.is_outlived
+        if not self._site.trains or (outcome == "stopped" and self._kind.why_another_run_follows(config)):
+            return EXIT_CODES[outcome]
+        if finished and self._kind.shows_scores:
+            show_scores(config, self._folder, console)
+        is_kept = show_checkpoint(
+            config, events, finished=finished, console=console, last_commit=last, continues=goes_on
+        )
+        if finished and is_kept and is_saved(config, events):
+            delete_snapshots(one.spec for one in self._started)
+        if finished and is_kept and has_store(config) and self._site.chooses_start and not console.quiet:
+            show_model_in_use(config, console)
+        return EXIT_CODES["failed" if finished and not (is_complete and is_kept) else outcome]
 
 
 def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
@@ -704,6 +665,48 @@ def _write_note(config: RunConfig, cluster: LocalCluster | None, settings: dict[
     report = str(report_folder(config).absolute())
     note = ActiveRun(config.run_id, address, token, os.getpid(), not config.site.manages, owner, report, settings)
     return note.write(claim_name(config))
+
+
+def _loss_check(config: RunConfig, expected: float | None) -> Callable[[CommitRecord], None]:
+    """Return a function that fails the run if its first loss shows that the resumed parameters have diverged."""
+    resumed = config.checkpoint.resumed
+    fine_tuning = bool(config.model.pretrained_hash)
+
+    def check(record: CommitRecord) -> None:
+        if expected is None or resumed is None or record.step != resumed.commit or record.loss is None:
+            return
+        # A liar can report any loss.
+        if is_far_above(record.loss, expected, fine_tuning=fine_tuning) and not config.consensus.liars:
+            raise RunFailedError(
+                f"the parameters of the checkpoint of commit {resumed.commit} have diverged: their loss is "
+                f"{record.loss:.3g}, but was {expected:.3g} one step before",
+                (resumed.timeline, resumed.commit),
+            )
+
+    return check
+
+
+def _note_interrupt(interrupt: KeyboardInterrupt) -> str:
+    """Remember a signal for the command, and return why the run has stopped."""
+    if isinstance(interrupt, StoppedByCommandError):
+        return "stopped by a user"
+    if isinstance(interrupt, StopRequestedError):
+        return "stopped by the program that has started it"
+    INTERRUPTED.set()
+    return "the driver was interrupted"
+
+
+def _explanation(error: Exception) -> str:
+    """Return the report's sentence for an error that has failed the run."""
+    if isinstance(error, EXPLAINED_ERRORS):
+        return str(innermost_cause(error))  # what Ray passes on has the same class, and a traceback as text
+    if isinstance(error, ray.exceptions.RayTaskError):
+        return reason(error) if is_explained(error) else f"A participant failed: {reason(error)}"
+    if isinstance(error, ray.exceptions.RayError):
+        return f"Ray failed: {reason(error)}"
+    if isinstance(error, OSError):  # the disk is full, or a folder cannot be written
+        return str(error)
+    return reason(error)
 
 
 def _delete_files(config: RunConfig, note: Path) -> None:

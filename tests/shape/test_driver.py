@@ -12,7 +12,9 @@ def test_the_driver_asks_for_neither_clubs_nor_contributors():
     tree = modules()["orchestrator.run.driver"].tree
     names = {getattr(node, field, None) or "" for node in ast.walk(tree) for field in ("id", "attr", "name", "module")}
     assert "features_of" in names
-    assert [name for name in names if re.search("hosted|hosting|club|contributor", name, re.IGNORECASE)] == []
+    assert [
+        name for name in names if re.search("hosted|hosting|club|contributor|hands_over|reserved", name, re.IGNORECASE)
+    ] == []
 
 
 def test_each_method_of_the_driver_fits_on_a_screen():

@@ -51,6 +51,8 @@ class SiteKind:
     """Why a site that can come back has stopped, if nobody on this machine has asked for that."""
     shows_results = True
     """Whether the last lines name the report, the scores and the checkpoint."""
+    shows_scores = True
+    """Whether they also show the scores of a lesson."""
     may_hold_only_replica = True
     """Whether it may be the only one with a stage, so that it cannot leave until another has taken its place."""
     keeps_changes = True
@@ -59,6 +61,10 @@ class SiteKind:
     def display(self, config: RunConfig, console: Console) -> Callable[[], Sink] | None:
         """Return what makes its display in the terminal; None for the one that `telemetry.progress` names."""
         return None
+
+    def why_another_run_follows(self, config: RunConfig) -> str:
+        """Return why the run has stopped, if this site's command goes on and says what follows; otherwise nothing."""
+        return ""
 
     def trustees(
         self, start: RunConfig, notify: Callable[[str], None], *, is_chosen: bool

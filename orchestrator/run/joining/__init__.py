@@ -1,8 +1,8 @@
 """How a machine takes part: one runner, and a role for each kind of participant.
 
 - `runner.py` locks the folder, waits for the allowed hours, runs the participant, and starts the command again.
-- `role.py` is what the runner asks of a role. `ticket_holder.py` and `contributor.py` are two of them, and a club's
-  host and guests (`orchestrator/club/`) are the others.
+- `role.py` is what the runner asks of a role. `ticket_holder.py` is the core's, and the extensions have those of a
+  club's members and of a contributor.
 - `system.py` and `clock.py` are all that they need of the machine. Simulations hand in their own.
 
 Only founders need `model.pretrained`. In a full fine-tuning, the state that a joiner fetches has

@@ -77,7 +77,7 @@ def check_not_finished(config: RunConfig, folder: Path) -> None:
 
     Its participants know from their files that it has ended. They would train nothing, and replace the report.
     """
-    if config.site.starts_all or config.mesh.hosted:  # a hosted run may still lack its last checkpoint
+    if config.site.starts_all:
         return
     try:
         outcome = json.loads((folder / "report.json").read_text())["totals"]["outcome"]
@@ -104,8 +104,8 @@ def show_report(telemetry: Telemetry, folder: Path, console: Console, *, has_cur
 
 
 def show_scores(config: RunConfig, folder: Path, console: Console) -> None:
-    """Print the scores in the report of a lesson. A club says them when its version is ready."""
-    if config.mesh.hosted or not config.train.teaches:
+    """Print the scores in the report of a lesson."""
+    if not config.train.teaches:
         return
     with contextlib.suppress(OSError, ValueError):  # `show_report` says what is wrong with the report
         if (scores := reported_scores(json.loads((folder / "report.json").read_bytes())["validation"])) is not None:
