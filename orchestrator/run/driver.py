@@ -79,9 +79,8 @@ from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
 from orchestrator.run.mirror.collecting import collect_before_start, collect_checkpoints
-from orchestrator.run.monitoring.driver_faults import DriverFaults
 from orchestrator.run.monitoring.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
-from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
+from orchestrator.run.monitoring.scenario import DriverFaults, ScheduledChurn
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.run.participants.launcher import (
     LaunchedParticipant,

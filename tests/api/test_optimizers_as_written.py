@@ -17,7 +17,7 @@ import tessera.testing
 from orchestrator.config.loading import load
 from orchestrator.planning.trial.stacked_optimizer import SeparateOptimizers
 from orchestrator.planning.trial.training import ExactModel
-from orchestrator.run.preparation.method_notes import method_notes, settings_that_methods_ignore
+from orchestrator.run.preparation.start_notes import method_notes, settings_that_methods_ignore
 from sharding.optimizers.custom import CustomOptimizer
 from sharding.optimizers.whole_updates import WholeUpdates
 from tessera import registry

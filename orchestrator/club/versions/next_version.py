@@ -34,8 +34,7 @@ from orchestrator.data.fingerprint import has_same_tokens
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.kept_tokens import ValidationSet
 from orchestrator.data.tokens.tokenizer import FURTHER_TEMPLATES
-from orchestrator.run.checkpoints.calibration import saved_run
-from orchestrator.run.checkpoints.carried_over import with_earlier_holdout
+from orchestrator.run.checkpoints.carried_over import saved_run, with_earlier_holdout
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import flat, is_decided
 from orchestrator.run.preparation.data_sizes import no_lesson_line, with_data_sizes, with_possible_objective

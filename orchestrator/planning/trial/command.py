@@ -32,8 +32,8 @@ from orchestrator.planning.trial.results import Results, Trained
 from orchestrator.planning.trial.scale import MOST_REPLICAS, MOST_STAGES, WIDTHS, Scale, run_replicas, scale_of
 from orchestrator.planning.trial.text import TrialText, needed_characters
 from orchestrator.planning.trial.training import train_arm
-from orchestrator.run.preparation.method_notes import method_notes, settings_that_methods_ignore
 from orchestrator.run.preparation.resolve import resolve_data
+from orchestrator.run.preparation.start_notes import method_notes, settings_that_methods_ignore
 from orchestrator.telemetry.format.text import count, size
 from sharding.engine.device_choice import choose_device
 from sharding.zero.heap import keep_heap

@@ -1,17 +1,32 @@
-"""What a resumed run takes over, so that its samples and losses continue those before its checkpoint."""
+"""What a resumed run takes over from its checkpoint, so that it continues the run that has written it.
+
+That is the codec's calibration, the reference's scores, the changes by `tessera set`, and what decides its samples and
+losses. Where the user's settings no longer fit one of these, the run computes it anew.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from dataclasses import replace
 
-from checkpoint.format.manifest import OPEN, Manifest
+from pydantic import TypeAdapter
+
+from actors.run_events.base import RunEvent
+from actors.run_events.driver import (
+    ReferenceChosen,
+    RowsStayFrozen,
+    ScoredPairsKept,
+)
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.manifest import CHANGES, OPEN, Manifest
 from orchestrator.artifacts.saved.best import other_context
 from orchestrator.artifacts.saved.changed_settings import (
     changed_settings,
     has_earlier_invitation,
     has_other_validation,
     has_same_training_samples,
+    is_same_corpus,
     saved_holdout,
     saved_settings,
     validation_of,
@@ -21,6 +36,128 @@ from orchestrator.config.checks import check
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.splitting import shard_splits
+from sharding.codecs.preparation import calibration_length, is_calibrated
+from sharding.plan.partition import partition
+from sharding.plan.steering import DECAY_START, LAST_STEP, History
+
+
+def saved_run(manifest: Manifest) -> RunConfig:
+    """Return the sections of a checkpoint's run that decide its steps; the defaults for a run from scratch."""
+    saved = saved_settings(manifest)
+    config = RunConfig()
+    has_scored = any(saved.get("train", {}).get(name) for name in ("pairs", "scoring_steps"))
+    if not (has_scored or any(saved.get("model", {}).get(name) for name in ("pretrained", "pretrained_hash"))):
+        return config
+    names = ("model", "train", "layout", "codec")
+    return dataclasses.replace(
+        config, **{name: TypeAdapter(type(getattr(config, name))).validate_python(saved[name]) for name in names}
+    )
+
+
+def with_calibration(config: RunConfig, manifest: Manifest) -> RunConfig:
+    """Return the config with the steps that have calibrated before a checkpoint, and those that will after it.
+
+    New boundaries have no calibration, and one from other data can cost much more than none.
+    """
+    before = saved_run(manifest)
+    commit = manifest.id.commit
+    steps = [step for step in before.codec_steps.calibrating if step < commit]
+    if layers := _calibrated_layers(config):
+        if layers <= _calibrated_layers(before) and has_same_training_samples(manifest, config):
+            steps = list(before.codec_steps.calibrating)
+        else:
+            steps += range(commit, commit + calibration_length(config.codec, config.model, config.train))
+    return dataclasses.replace(config, codec=dataclasses.replace(config.codec, calibration_steps=steps))
+
+
+def _calibrated_layers(config: RunConfig) -> set[int]:
+    """Return the layers before which there is a boundary with a calibration."""
+    model = config.model
+    layout = config.layout
+    numbers = [number for number in range(layout.stages - 1) if is_calibrated(config.codec.at(number), model)]
+    return {partition(model, layout.stages, layout.layers_per_stage)[number].last_layer for number in numbers}
+
+
+def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:
+    """Return the config with the steps that have scored before a checkpoint, and those that will after it.
+
+    With the same pairs, the reference stays. With other pairs, or after a training run of another kind, the
+    checkpoint's model becomes the reference. The config has its steps of calibration already. Raises ConfigError.
+    """
+    before = saved_run(manifest)
+    commit = manifest.id.commit
+    train = config.train
+    earlier = before.codec_steps.scoring
+    ranges = [range(one.start, min(one.stop, commit)) for one in earlier if one.start < commit]
+    if train.has_pairs and config.site.trains:
+        is_same = before.train.has_pairs and bool(earlier) and is_same_corpus(manifest, config)
+        if not is_same and earlier and commit > earlier[-1].stop and not config.checkpoint.is_of_club:
+            _check_same_validation(manifest, config)
+        is_complete = is_same and earlier[-1].stop <= commit
+        if is_complete or (is_same and _scored(before) == _scored(config)):
+            if (train.pairs, train.held_out_pairs) != (before.train.pairs, before.train.held_out_pairs):
+                report_event(ScoredPairsKept(before.train.pairs, before.train.held_out_pairs))
+            ranges = list(earlier)
+            train = replace(train, pairs=before.train.pairs, held_out_pairs=before.train.held_out_pairs)
+        else:
+            first = max([commit, *(step + 1 for step in config.codec_steps.calibrating)])
+            ranges.append(range(first, first + train.scoring_length))
+            report_event(ReferenceChosen(commit))
+    bounds = [bound for one in ranges for bound in (one.start, one.stop)]
+    return replace(config, train=replace(train, scoring_steps=bounds))
+
+
+def _check_same_validation(manifest: Manifest, config: RunConfig) -> None:
+    """Other held-out pairs would need a new reference, and the training would begin anew with it."""
+    if has_other_validation(manifest, config):
+        raise ConfigError(
+            f"checkpoint.resume: {manifest.id.folder} no longer has the reference model, which would have to score "
+            "another data.validation: go on with the validation that the run has had."
+        )
+
+
+def _scored(config: RunConfig) -> object:
+    """Return what decides which step scores which pairs."""
+    train = config.train
+    return train.pairs, train.held_out_pairs, train.pairs_per_step, config.codec_steps.calibrating
+
+
+def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
+    """Return the changes that stay. Raises ConfigError.
+
+    The same command continues the steered run. A setting that the user has edited since then has its new value.
+    Labs that go on with another cut have signed their changes, which include those after the checkpoint.
+    """
+    if config.layout.majority_cuts and config.checkpoint.club and config.checkpoint.resume_manifest == manifest.digest:
+        return History.from_text(config.checkpoint.resumed_changes)
+    try:
+        history = History.from_text(str(manifest.data_position.get(CHANGES, "")))
+    except ValueError as error:
+        raise ConfigError(f"checkpoint.resume: checkpoint {manifest.id.folder} is damaged: {error}.") from None
+    saved = saved_settings(manifest) if history else {}
+    values = {}
+    for key, value in history.values.items():
+        section, _, name = key.partition(".")
+        now = getattr(getattr(config, section), name)
+        if saved.get(section, {}).get(name, now) == now:
+            values[key] = value
+    if history and saved.get("optimizer", {}).get("schedule_start", 0) != config.optimizer.schedule_start:
+        values.pop(LAST_STEP, None)  # a new schedule has its own end, also if that equals the one before the change
+    if values.get("optimizer.schedule", config.optimizer.schedule) != "wsd":
+        values.pop(DECAY_START, None)
+    if not has_same_training_samples(manifest, config):
+        return History(values)
+    return History(values, history.mixes, history.skips)
+
+
+def after_skips(sample: int, commit: int, history: History, settings: CheckpointConfig) -> int:
+    """Return the first sample of a resumed run, given that of its manifest, which has no skip at its own commit."""
+    if not history.skips:  # switches that an earlier release has signed name only steps
+        return sample + sum(samples for step, samples in settings.skips_before if step >= commit)
+    for first, stop in sorted(history.skips):
+        if first <= sample < stop:
+            sample = stop
+    return sample
 
 
 def with_earlier_validation(config: RunConfig, manifest: Manifest) -> RunConfig:
@@ -80,3 +217,36 @@ def resumed_losses(manifest: Manifest, config: RunConfig) -> list[float]:
     if manifest.recent_losses or manifest.loss is None or OPEN in manifest.data_position:  # strangers report that one
         return manifest.recent_losses
     return [manifest.loss]
+
+
+def with_rows_of(manifest: Manifest, config: RunConfig) -> RunConfig:
+    """Return the config with the checkpoint's `train.earlier_rows`, and its length if the rows get longer now."""
+    train = config.train
+    saved = saved_settings(manifest)["train"]
+    rows = saved.get("earlier_rows", "")
+    if train.seq_len > saved["seq_len"]:
+        rows = f"{rows} {saved['seq_len']}@{manifest.data_position['samples']}".strip()
+    if rows == train.earlier_rows:
+        return config
+    return dataclasses.replace(config, train=dataclasses.replace(train, earlier_rows=rows))
+
+
+def with_trained_length(config: RunConfig, manifest: Manifest) -> RunConfig:
+    """Let a model keep its context when it goes on with shorter rows of other data."""
+    saved = saved_settings(manifest)
+    trained = max(saved.get("model", {}).get("max_positions", 0), saved.get("train", {}).get("seq_len", 0))
+    if config.mesh.hosted or trained <= max(config.model.max_positions, config.train.seq_len):
+        return config
+    return dataclasses.replace(config, model=dataclasses.replace(config.model, max_positions=trained))
+
+
+def with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:
+    """Return the config of a run that resumes, with the trained tokens of its checkpoint: no other has rows there."""
+    saved = list(saved_settings(manifest).get("model", {}).get("trained_tokens") or ())
+    if frozen := sorted(set(config.model.trained_tokens) - set(saved)):
+        report_event(RowsStayFrozen(", ".join(map(str, frozen[:5]))))
+    return (
+        dataclasses.replace(config, model=dataclasses.replace(config.model, trained_tokens=saved))
+        if config.model.lora_rank
+        else config
+    )

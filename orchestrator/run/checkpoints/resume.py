@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 from collections.abc import Callable
 from functools import partial
-from itertools import pairwise
 
 from actors.participant.storage.stable_storage import has_begun
 from actors.run_events.base import RunEvent
@@ -14,7 +13,6 @@ from actors.run_events.driver import (
     CheckpointSkipped,
     NothingToResume,
     ResumedFromCheckpoint,
-    RowsStayFrozen,
     SamplesSkipped,
 )
 from actors.run_events.resuming import StepsNotSaved
@@ -37,28 +35,27 @@ from orchestrator.artifacts.saved.changed_settings import (
     saved_settings,
 )
 from orchestrator.artifacts.saved.choice import choose_checkpoint
-from orchestrator.artifacts.saved.places import has_hidden, with_places
 from orchestrator.artifacts.trustee.sealed_run import owner_of, threshold_change, with_trustees
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import invited_sizes
-from orchestrator.data.config import DataConfig
 from orchestrator.data.fingerprint import has_same_documents
-from orchestrator.data.samples.source import OpenTokens
-from orchestrator.data.samples.steered import sources_of
-from orchestrator.data.tokens.tokenised import chosen_tokenizer
-from orchestrator.data.tokens.tokenizer import fingerprint_of
-from orchestrator.run.checkpoints.calibration import saved_run, with_calibration
-from orchestrator.run.checkpoints.carried_over import resumed_losses, with_earlier_holdout, with_earlier_validation
+from orchestrator.run.checkpoints.carried_over import (
+    after_skips,
+    resumed_changes,
+    resumed_losses,
+    with_calibration,
+    with_earlier_validation,
+    with_rows_of,
+    with_saved_tokens,
+    with_scoring,
+    with_trained_length,
+)
 from orchestrator.run.checkpoints.earlier_checkpoints import with_earlier_checkpoints
 from orchestrator.run.checkpoints.founder_disks import stored_steps
 from orchestrator.run.checkpoints.given_up import follows_choice, given_up
 from orchestrator.run.checkpoints.held_out import about_validation, held_out_after
 from orchestrator.run.checkpoints.own_training import differences, is_same_training
-from orchestrator.run.checkpoints.progress import Progress
-from orchestrator.run.checkpoints.resumed_changes import after_skips, resumed_changes
-from orchestrator.run.checkpoints.scoring import with_scoring
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from sharding.plan.steering import LAST_STEP, MIX, described
 
@@ -140,7 +137,7 @@ def _goes_on_from_disks(config: RunConfig, claim: RunClaim, report_event: Callab
     """Whether the founders here can continue a dead run beyond its checkpoint. If not, report the lost steps."""
     settings = config.checkpoint
     stored = stored_steps(config, claim)
-    manifest, _ = _chosen(config, frozenset())
+    manifest, _ = chosen_checkpoint(config, frozenset())
     if stored.commit <= manifest.id.commit or settings.resume_commit is not None:
         return False
     is_same_command = settings.resume == settings.url and not (
@@ -194,12 +191,12 @@ def _begins_here(settings: CheckpointConfig) -> bool:
 def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: frozenset[CheckpointId]) -> RunConfig:
     """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
     settings = config.checkpoint
-    manifest, unusable = _chosen(config, skip)
+    manifest, unusable = chosen_checkpoint(config, skip)
     if config.train.earlier_rows and has_same_training_samples(manifest, config):  # they may be of a skipped one
-        config = _with_rows_of(manifest, config)
-    config = with_earlier_validation(_with_trained_length(config, manifest), manifest)
+        config = with_rows_of(manifest, config)
+    config = with_earlier_validation(with_trained_length(config, manifest), manifest)
     config = with_scoring(with_calibration(config, manifest), manifest, report_event)
-    config = _with_saved_tokens(config, manifest, report_event)
+    config = with_saved_tokens(config, manifest, report_event)
     updates = config.codec_steps.updates_before(manifest.id.commit)
     history = resumed_changes(manifest, config)
     if config.site.trains:
@@ -274,7 +271,7 @@ def _check_not_ended(config: RunConfig, manifest: Manifest, updates: int, last_s
         )
 
 
-def _chosen(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple[Manifest, list[CatalogEntry]]:
+def chosen_checkpoint(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple[Manifest, list[CatalogEntry]]:
     """Return the checkpoint to resume from, and the newer ones that cannot be used. Raises ConfigError."""
     settings = config.checkpoint
     try:
@@ -292,169 +289,13 @@ def _chosen(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple[Manifest,
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
 
 
-def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
-    """Return what the checkpoint of a run has behind it, if the run's data have this fingerprint."""
-    if not (config.checkpoint.resume and config.site.chooses_start):
-        return Progress()
-    try:
-        manifest, _ = _chosen(config, frozenset())
-        updates = saved_run(manifest).codec_steps.updates_before(manifest.id.commit)
-    except (ValueError, KeyError):  # the store may be new; otherwise, choosing the checkpoint says what is wrong
-        return Progress()
-    skipped = config.checkpoint.skip_steps * samples_per_step(vars(config.train))
-    ends = (0, *config.train.lengthened_at, next_sample(manifest, _with_fingerprint(config, fingerprint)) + skipped)
-    tokens = sum(
-        length * (end - begin) for length, (begin, end) in zip(config.train.row_lengths, pairwise(ends), strict=True)
-    )
-    return Progress(updates, tokens // config.train.seq_len)
-
-
-def earlier_data(config: RunConfig) -> tuple[str, list[str]]:
-    """Return the fingerprint and `data.left_out` of the checkpoint that a run resumes; both empty without one."""
-    if config.checkpoint.resume and config.site.chooses_start:
-        with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
-            manifest, _ = _chosen(config, frozenset())
-            saved = saved_settings(manifest)
-            stored = {f"{part}.{name}": value for part in ("model", "data") for name, value in saved[part].items()}
-            names = with_places(stored, config.checkpoint.resume)["data.left_out"]
-            return str(manifest.data_position["fingerprint"]), [name for name in names if not has_hidden(name)]
-    return "", []
-
-
 def resumed_open_run(config: RunConfig) -> str:
     """Return the id of the open run that a config resumes, which it keeps for its public line; otherwise empty."""
     if config.layout.reserved_stages and config.checkpoint.resume and config.site.trains:
         with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
-            manifest, _ = _chosen(config, frozenset())
+            manifest, _ = chosen_checkpoint(config, frozenset())
             return manifest.run if saved_settings(manifest)["layout"]["reserved_stages"] else ""
     return ""
-
-
-def with_earlier_tokenizer(config: RunConfig) -> RunConfig:
-    """Let a run go on without the tokens of side files if it has begun so. Its model has no rows for them."""
-    data = config.data
-    if not (config.checkpoint.resume and config.site.chooses_start) or data.tokenizer in ("bytes", "bpe"):
-        return config
-    with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says what is wrong
-        if not data.tokenizer_hash and (earlier := chosen_tokenizer(data).with_fewer_tokens):
-            saved = saved_settings(_chosen(config, frozenset())[0])["data"]["tokenizer_hash"]
-            if saved == fingerprint_of(earlier):
-                return dataclasses.replace(config, data=dataclasses.replace(data, tokenizer_hash=saved))
-    return config
-
-
-def with_earlier_rows(config: RunConfig, fingerprint: str = "") -> RunConfig:
-    """Return the config with `train.earlier_rows` if this resume, or one before it, lengthens the rows.
-
-    With a `fingerprint`, only if that is the checkpoint's. Otherwise the caller asks `continues_rows`.
-    """
-    train = config.train
-    if not (config.checkpoint.resume and config.site.chooses_start) or config.mesh.hosted or train.auto_seq_len:
-        return config
-    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
-        manifest, _ = _chosen(config, frozenset())
-        longer = _with_rows_of(manifest, config)
-        if has_same_training_samples(manifest, _with_fingerprint(longer, fingerprint)):
-            return longer
-    return config
-
-
-def with_earlier_split(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
-    """Return the config with `data.earlier_holdout` if this resume, or one before it, adds `data.validation`.
-
-    Invited sites take it from their invitation: all must begin alike, and one without the corpus cannot compare it.
-    Raises ConfigError if the invitation would make the run begin its corpus again.
-    """
-    site = config.site
-    if site.is_invited and (holdout := invited_sizes(config).get("earlier_holdout")):
-        return dataclasses.replace(config, data=dataclasses.replace(config.data, earlier_holdout=holdout))
-    data = config.data
-    is_asked = config.checkpoint.resume and data.validation and data.is_here and not data.fingerprint
-    may_choose = site.starts_all or (site.is_invited and "earlier_holdout" in invited_sizes(config))
-    if not (is_asked and may_choose and site.trains) or config.mesh.hosted:
-        return config
-    found = config
-    with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says why
-        found = with_earlier_holdout(config, _chosen(config, frozenset())[0], on_build)
-    if site.is_invited and found.data.earlier_holdout:
-        raise ConfigError(
-            "This invitation was written without checkpoint.resume, so with its data.validation the run would begin "
-            "its corpus again: run `tessera invite` with checkpoint.resume."
-        )
-    return found
-
-
-def validated_as(config: RunConfig, fingerprint: str) -> RunConfig:
-    """Return the config with the validation that the run will have, if its data have this fingerprint."""
-    if config.checkpoint.resume and config.site.chooses_start:
-        with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
-            manifest, _ = _chosen(config, frozenset())
-            train = with_earlier_validation(_with_fingerprint(config, fingerprint), manifest).train
-            return dataclasses.replace(config, train=train)
-    return config
-
-
-def _with_fingerprint(config: RunConfig, fingerprint: str) -> RunConfig:
-    return dataclasses.replace(config, data=dataclasses.replace(config.data, fingerprint=fingerprint))
-
-
-def _with_rows_of(manifest: Manifest, config: RunConfig) -> RunConfig:
-    train = config.train
-    saved = saved_settings(manifest)["train"]
-    rows = saved.get("earlier_rows", "")
-    if train.seq_len > saved["seq_len"]:
-        rows = f"{rows} {saved['seq_len']}@{manifest.data_position['samples']}".strip()
-    if rows == train.earlier_rows:
-        return config
-    return dataclasses.replace(config, train=dataclasses.replace(train, earlier_rows=rows))
-
-
-def _with_trained_length(config: RunConfig, manifest: Manifest) -> RunConfig:
-    """Let a model keep its context when it goes on with shorter rows of other data."""
-    saved = saved_settings(manifest)
-    trained = max(saved.get("model", {}).get("max_positions", 0), saved.get("train", {}).get("seq_len", 0))
-    if config.mesh.hosted or trained <= max(config.model.max_positions, config.train.seq_len):
-        return config
-    return dataclasses.replace(config, model=dataclasses.replace(config.model, max_positions=trained))
-
-
-def continues_rows(config: RunConfig, data: DataConfig, on_build: Callable[[], None]) -> bool:
-    """Whether these data are the checkpoint's plain text. Conversations were cut for their length. Raises DataError."""
-    tokens = OpenTokens(data, config.train).open(on_build)
-    named = dataclasses.replace(config, data=dataclasses.replace(data, fingerprint=tokens.fingerprint))
-    has_text = any(source.every_token_counts for _, source in sources_of(tokens))
-    return has_text and has_same_training_samples(_chosen(config, frozenset())[0], named)
-
-
-def earlier_ids_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> str:
-    """Return the checkpoint's fingerprint if its run has begun with a release that read or hashed its data otherwise.
-
-    With that as `data.fingerprint`, every participant opens the data in the same way. Otherwise the result is empty.
-    """
-    data = config.data
-    if not (config.site.chooses_start and config.site.trains) or data.tokenizer in ("bytes", "bpe"):
-        return ""
-    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
-        manifest, _ = _chosen(config, frozenset())
-        saved = str(manifest.data_position["fingerprint"])
-        train = config.train
-        if train.auto_seq_len:
-            train = dataclasses.replace(train, seq_len=saved_settings(manifest)["train"]["seq_len"])
-        if OpenTokens(data, train).as_stored(saved, on_build) is not None:
-            return saved
-    return ""
-
-
-def _with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:
-    """Return the config of a run that resumes, with the trained tokens of its checkpoint: no other has rows there."""
-    saved = list(saved_settings(manifest).get("model", {}).get("trained_tokens") or ())
-    if frozen := sorted(set(config.model.trained_tokens) - set(saved)):
-        report_event(RowsStayFrozen(", ".join(map(str, frozen[:5]))))
-    return (
-        dataclasses.replace(config, model=dataclasses.replace(config.model, trained_tokens=saved))
-        if config.model.lora_rank
-        else config
-    )
 
 
 def resumed_loss(config: RunConfig) -> float | None:

@@ -22,7 +22,7 @@ from orchestrator.config.loading import as_dict, shared_values
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.migrations.stored_settings import as_hashed, omitted
-from orchestrator.run.checkpoints.calibration import saved_run
+from orchestrator.run.checkpoints.carried_over import saved_run
 from orchestrator.run.checkpoints.given_up import arguments, choice_of, follows_choice, without_choice
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use

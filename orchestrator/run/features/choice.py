@@ -12,14 +12,13 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.working_folder import restore_working_folder
 from orchestrator.run.control.kept_changes import ChangeKeeper
 from orchestrator.run.features.catching_up import CatchingUp
-from orchestrator.run.features.common_store import CommonStore
 from orchestrator.run.features.extension import RUN_EXTENSIONS, kind_of_site
 from orchestrator.run.features.feature import DriverContext, Feature
-from orchestrator.run.features.mirrored_checkpoints import MirroredCheckpoints
+from orchestrator.run.features.mirrored_checkpoints import CommonStore, MirroredCheckpoints
 from orchestrator.run.features.profiler_traces import ProfilerTraces
 from orchestrator.run.mirror.collecting import may_keep_on_nodes
 from orchestrator.run.participants.voter_removal import removal_by_setting
-from orchestrator.run.preparation.layout_summary import layout_lines
+from orchestrator.run.preparation.start_notes import layout_lines
 from orchestrator.telemetry.ledger.genesis import Genesis
 
 

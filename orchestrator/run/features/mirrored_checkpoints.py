@@ -1,4 +1,4 @@
-"""Lets the nodes of a Ray cluster keep the run's checkpoints, and sees to it that they reach the driver's folder."""
+"""Sees to it that a run on a Ray cluster keeps its checkpoints in the driver's folder, which its nodes may lack."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import os
 import secrets
+import tempfile
 import threading
 from typing import Any
 
@@ -26,7 +27,7 @@ from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.mirror.actor import DRIVER_LEASE_S
 from orchestrator.run.mirror.collecting import collect_own, has_later_step, own_folder
 from orchestrator.run.mirror.control import find_mirror, start_mirror, wait_for_mirror
-from orchestrator.run.mirror.disks import ParticipantDisk
+from orchestrator.run.mirror.disks import ParticipantDisk, results
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.telemetry.ledger.genesis import Genesis
 
@@ -142,3 +143,26 @@ class MirroredCheckpoints(Feature):
     def ended(self) -> None:
         """Stop the thread also if the cluster has gone."""
         self._released.set()
+
+
+class CommonStore(Feature):
+    """Refuses a sealed or open run whose store is a folder that the nodes of its cluster do not share.
+
+    The nodes of such a run keep no copies for the driver, so each stage has to write to the store itself.
+    """
+
+    def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
+        """Raise CannotStartError if no participant of some stage sees the driver's folder."""
+        if not (folder := own_folder(config)):
+            return
+        participants = self.context.participants
+        with tempfile.NamedTemporaryFile(dir=folder, prefix=".shared-") as mark:
+            calls = [ParticipantDisk(one.actor).submit(os.path.exists, mark.name) for one in participants]
+            sees = results(dict(enumerate(calls)))
+        stages = {participants[number].spec.stage.index for number in sees}
+        saving = {participants[number].spec.stage.index for number, found in sees.items() if found}
+        if stages - saving:
+            raise CannotStartError(
+                f"The nodes of stage {min(stages - saving)} do not share {folder}, so this run would not keep its "
+                "model: set checkpoint.url to a bucket or a folder that all nodes share."
+            )

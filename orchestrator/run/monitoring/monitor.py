@@ -20,8 +20,7 @@ from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import sigterm_postponed
 from orchestrator.run.monitoring.commit_order import CommitOrder
-from orchestrator.run.monitoring.driver_faults import DriverFaults
-from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
+from orchestrator.run.monitoring.scenario import DriverFaults, ScheduledChurn
 from orchestrator.run.participants.launcher import GONE_FOR_GOOD, LaunchedParticipant
 from orchestrator.telemetry.telemetry import Telemetry
 

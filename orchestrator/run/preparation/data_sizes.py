@@ -22,8 +22,7 @@ from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
 from orchestrator.data.samples.description import DataDescription
 from orchestrator.data.samples.source import OpenTokens, describe
-from orchestrator.run.checkpoints.progress import Progress
-from orchestrator.run.checkpoints.resume import continues_rows, earlier_progress, with_earlier_rows
+from orchestrator.run.checkpoints.resumed_data import Progress, continues_rows, earlier_progress, with_earlier_rows
 from sharding.train_config import TrainConfig
 
 FEW_HELD_OUT = 30

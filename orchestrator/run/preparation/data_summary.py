@@ -14,7 +14,7 @@ from orchestrator.data.samples.description import Copies, DataDescription
 from orchestrator.data.samples.overlap import find_overlap
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.output.shareable import shareable
-from orchestrator.run.checkpoints.progress import Progress
+from orchestrator.run.checkpoints.resumed_data import Progress
 from orchestrator.run.preparation.data_sizes import longest_length
 from orchestrator.telemetry.format.text import count, shorten, size
 from sharding.train_config import TrainConfig

@@ -15,7 +15,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.fingerprint import has_same_corpora, has_same_tokens
 from orchestrator.data.samples.description import DataDescription
 from orchestrator.data.samples.source import describe
-from orchestrator.run.checkpoints.resume import earlier_data
+from orchestrator.run.checkpoints.resumed_data import earlier_data
 from orchestrator.run.preparation.data_sizes import with_data_sizes, with_num_ids
 from orchestrator.telemetry.config import is_task_name
 

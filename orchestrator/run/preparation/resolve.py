@@ -28,11 +28,11 @@ from orchestrator.data.stored.source_digest import check_complete
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.environment.output.shareable import without_credentials
-from orchestrator.run.checkpoints.resume import (
+from orchestrator.run.checkpoints.resume import resumed_open_run
+from orchestrator.run.checkpoints.resumed_data import (
     continues_rows,
     earlier_ids_fingerprint,
     earlier_progress,
-    resumed_open_run,
     validated_as,
     with_earlier_rows,
     with_earlier_split,
@@ -57,14 +57,17 @@ from orchestrator.run.preparation.data_sizes import (
     with_possible_objective,
 )
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
-from orchestrator.run.preparation.export_outlook import export_lines
 from orchestrator.run.preparation.left_out import with_former_data, with_left_out
-from orchestrator.run.preparation.method_notes import method_notes, settings_that_methods_ignore
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
 from orchestrator.run.preparation.replaced_settings import replaced_settings, unused_with_data
-from orchestrator.run.preparation.round_notes import round_notes
 from orchestrator.run.preparation.separator import with_found_separator, with_separator
+from orchestrator.run.preparation.start_notes import (
+    export_lines,
+    method_notes,
+    round_notes,
+    settings_that_methods_ignore,
+)
 from orchestrator.run.preparation.unused_settings import is_of_run, unused_settings
 from orchestrator.run.slurm.job import slurm_run_id
 from sharding.codecs.narrow_boundaries import model_boundaries

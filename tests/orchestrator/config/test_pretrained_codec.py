@@ -8,7 +8,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.checkpoints.calibration import with_calibration
+from orchestrator.run.checkpoints.carried_over import with_calibration
 from tests.orchestrator.config.resolved import load_resolved
 from tests.sharding.pretrained.models import save_model
 

@@ -3,7 +3,7 @@
 import pytest
 
 from orchestrator.config.loading import load
-from orchestrator.run.preparation.layout_summary import layout_lines
+from orchestrator.run.preparation.start_notes import layout_lines
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.config.loading import load
-from orchestrator.run.preparation.round_notes import round_notes
+from orchestrator.run.preparation.start_notes import round_notes
 
 
 @pytest.mark.parametrize(

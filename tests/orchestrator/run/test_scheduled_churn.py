@@ -12,8 +12,8 @@ from actors.run_events.driver import NewcomerFailed, NewcomerStarted, Participan
 from orchestrator.config.scenarios.churn import parse
 from orchestrator.run.cluster.machines import NoRoomError
 from orchestrator.run.ending.errors import RunFailedError
-from orchestrator.run.monitoring import scheduled_churn
-from orchestrator.run.monitoring.scheduled_churn import ScheduledChurn
+from orchestrator.run.monitoring import scenario as scheduled_churn
+from orchestrator.run.monitoring.scenario import ScheduledChurn
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import LaunchedParticipant
 

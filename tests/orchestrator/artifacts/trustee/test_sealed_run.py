@@ -25,7 +25,7 @@ from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
-from orchestrator.run.features.common_store import CommonStore
+from orchestrator.run.features.mirrored_checkpoints import CommonStore
 from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.guest_store import store_settings, with_store_if_there

@@ -1,0 +1,180 @@
+"""What the checkpoint of a resumed run says about its data, while the config is still being resolved.
+
+The data are read before the checkpoint is chosen for good. So these functions take a first look, and leave a store or
+a checkpoint that cannot be used to `resolve_checkpoint`, which says what is wrong.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import pairwise
+
+from orchestrator.artifacts.saved.changed_settings import (
+    has_same_training_samples,
+    next_sample,
+    samples_per_step,
+    saved_settings,
+)
+from orchestrator.artifacts.saved.places import has_hidden, with_places
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.started_model import invited_sizes
+from orchestrator.data.config import DataConfig
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.samples.steered import sources_of
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
+from orchestrator.data.tokens.tokenizer import fingerprint_of
+from orchestrator.run.checkpoints.carried_over import (
+    saved_run,
+    with_earlier_holdout,
+    with_earlier_validation,
+    with_rows_of,
+)
+from orchestrator.run.checkpoints.resume import chosen_checkpoint
+from sharding.train_config import TrainConfig
+
+
+@dataclass(frozen=True)
+class Progress:
+    """Where a run begins."""
+
+    updates: int = 0
+    """The number of updates before the run's checkpoint. `train.steps` includes them."""
+    samples: int = 0
+    """The number of samples of the run's present data that lie behind it. With new data there are none."""
+
+    def samples_after(self, train: TrainConfig) -> int:
+        """Return how many samples of the present data lie behind the run at its end."""
+        return self.samples + max(0, train.steps - self.updates) * train.num_microbatches * train.microbatch_size
+
+    def steps_for(self, samples: float, train: TrainConfig) -> int:
+        """Return the fewest `train.steps` after which that number is reached."""
+        batch = train.num_microbatches * train.microbatch_size
+        return self.updates + math.ceil(round((samples - self.samples) / batch, 9))
+
+
+def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
+    """Return what the checkpoint of a run has behind it, if the run's data have this fingerprint."""
+    if not (config.checkpoint.resume and config.site.chooses_start):
+        return Progress()
+    try:
+        manifest, _ = chosen_checkpoint(config, frozenset())
+        updates = saved_run(manifest).codec_steps.updates_before(manifest.id.commit)
+    except (ValueError, KeyError):  # the store may be new; otherwise, choosing the checkpoint says what is wrong
+        return Progress()
+    skipped = config.checkpoint.skip_steps * samples_per_step(vars(config.train))
+    ends = (0, *config.train.lengthened_at, next_sample(manifest, _with_fingerprint(config, fingerprint)) + skipped)
+    tokens = sum(
+        length * (end - begin) for length, (begin, end) in zip(config.train.row_lengths, pairwise(ends), strict=True)
+    )
+    return Progress(updates, tokens // config.train.seq_len)
+
+
+def earlier_data(config: RunConfig) -> tuple[str, list[str]]:
+    """Return the fingerprint and `data.left_out` of the checkpoint that a run resumes; both empty without one."""
+    if config.checkpoint.resume and config.site.chooses_start:
+        with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+            manifest, _ = chosen_checkpoint(config, frozenset())
+            saved = saved_settings(manifest)
+            stored = {f"{part}.{name}": value for part in ("model", "data") for name, value in saved[part].items()}
+            names = with_places(stored, config.checkpoint.resume)["data.left_out"]
+            return str(manifest.data_position["fingerprint"]), [name for name in names if not has_hidden(name)]
+    return "", []
+
+
+def with_earlier_tokenizer(config: RunConfig) -> RunConfig:
+    """Let a run go on without the tokens of side files if it has begun so. Its model has no rows for them."""
+    data = config.data
+    if not (config.checkpoint.resume and config.site.chooses_start) or data.tokenizer in ("bytes", "bpe"):
+        return config
+    with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says what is wrong
+        if not data.tokenizer_hash and (earlier := chosen_tokenizer(data).with_fewer_tokens):
+            saved = saved_settings(chosen_checkpoint(config, frozenset())[0])["data"]["tokenizer_hash"]
+            if saved == fingerprint_of(earlier):
+                return dataclasses.replace(config, data=dataclasses.replace(data, tokenizer_hash=saved))
+    return config
+
+
+def with_earlier_rows(config: RunConfig, fingerprint: str = "") -> RunConfig:
+    """Return the config with `train.earlier_rows` if this resume, or one before it, lengthens the rows.
+
+    With a `fingerprint`, only if that is the checkpoint's. Otherwise the caller asks `continues_rows`.
+    """
+    train = config.train
+    if not (config.checkpoint.resume and config.site.chooses_start) or config.mesh.hosted or train.auto_seq_len:
+        return config
+    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+        manifest, _ = chosen_checkpoint(config, frozenset())
+        longer = with_rows_of(manifest, config)
+        if has_same_training_samples(manifest, _with_fingerprint(longer, fingerprint)):
+            return longer
+    return config
+
+
+def with_earlier_split(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
+    """Return the config with `data.earlier_holdout` if this resume, or one before it, adds `data.validation`.
+
+    Invited sites take it from their invitation: all must begin alike, and one without the corpus cannot compare it.
+    Raises ConfigError if the invitation would make the run begin its corpus again.
+    """
+    site = config.site
+    if site.is_invited and (holdout := invited_sizes(config).get("earlier_holdout")):
+        return dataclasses.replace(config, data=dataclasses.replace(config.data, earlier_holdout=holdout))
+    data = config.data
+    is_asked = config.checkpoint.resume and data.validation and data.is_here and not data.fingerprint
+    may_choose = site.starts_all or (site.is_invited and "earlier_holdout" in invited_sizes(config))
+    if not (is_asked and may_choose and site.trains) or config.mesh.hosted:
+        return config
+    found = config
+    with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says why
+        found = with_earlier_holdout(config, chosen_checkpoint(config, frozenset())[0], on_build)
+    if site.is_invited and found.data.earlier_holdout:
+        raise ConfigError(
+            "This invitation was written without checkpoint.resume, so with its data.validation the run would begin "
+            "its corpus again: run `tessera invite` with checkpoint.resume."
+        )
+    return found
+
+
+def validated_as(config: RunConfig, fingerprint: str) -> RunConfig:
+    """Return the config with the validation that the run will have, if its data have this fingerprint."""
+    if config.checkpoint.resume and config.site.chooses_start:
+        with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+            manifest, _ = chosen_checkpoint(config, frozenset())
+            train = with_earlier_validation(_with_fingerprint(config, fingerprint), manifest).train
+            return dataclasses.replace(config, train=train)
+    return config
+
+
+def _with_fingerprint(config: RunConfig, fingerprint: str) -> RunConfig:
+    return dataclasses.replace(config, data=dataclasses.replace(config.data, fingerprint=fingerprint))
+
+
+def continues_rows(config: RunConfig, data: DataConfig, on_build: Callable[[], None]) -> bool:
+    """Whether these data are the checkpoint's plain text. Conversations were cut for their length. Raises DataError."""
+    tokens = OpenTokens(data, config.train).open(on_build)
+    named = dataclasses.replace(config, data=dataclasses.replace(data, fingerprint=tokens.fingerprint))
+    has_text = any(source.every_token_counts for _, source in sources_of(tokens))
+    return has_text and has_same_training_samples(chosen_checkpoint(config, frozenset())[0], named)
+
+
+def earlier_ids_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> str:
+    """Return the checkpoint's fingerprint if its run has begun with a release that read or hashed its data otherwise.
+
+    With that as `data.fingerprint`, every participant opens the data in the same way. Otherwise the result is empty.
+    """
+    data = config.data
+    if not (config.site.chooses_start and config.site.trains) or data.tokenizer in ("bytes", "bpe"):
+        return ""
+    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+        manifest, _ = chosen_checkpoint(config, frozenset())
+        saved = str(manifest.data_position["fingerprint"])
+        train = config.train
+        if train.auto_seq_len:
+            train = dataclasses.replace(train, seq_len=saved_settings(manifest)["train"]["seq_len"])
+        if OpenTokens(data, train).as_stored(saved, on_build) is not None:
+            return saved
+    return ""
