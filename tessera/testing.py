@@ -80,7 +80,7 @@ def simulate(
         settings["layers"] += _settings({"emulate": emulate}, ())["layers"]
 
     def train(loaded: RunConfig, console: Console, watch: Watch) -> int:
-        from orchestrator.testing.mesh.driver import run
+        from orchestrator.testing.driver import run
 
         loaded = dataclasses.replace(loaded, faults=[*loaded.faults, *others], churn=[*loaded.churn, *churn])
         return run(_with_free_folder(loaded), f"tessera.testing.simulate(seed={seed})", console, watch, seed, sites)

@@ -23,12 +23,12 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.schedules import schedule_of
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import FINGERPRINT, base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.home import Home
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
+from tests.worlds.runtime.numpy_model import FINGERPRINT, base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 STAGES = REPLICAS = 3
 MODEL = ModelConfig(vocab_size=128, hidden_size=64, num_layers=3, num_heads=2, num_kv_heads=2, intermediate_size=128)

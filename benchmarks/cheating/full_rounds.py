@@ -14,7 +14,7 @@ from actors.interface.spec import ParticipantSpec
 from benchmarks.cheating.checked_run import STAGES, CheckedRun, SourceCode, spec_of
 from benchmarks.cheating.study import Advance, Figures
 from orchestrator.config.run_config import RunConfig
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 
 # After the first number of rounds, a cheat counts as never caught.
 PATIENCE_ROUNDS = 4

@@ -33,7 +33,7 @@ from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context
 from actors.transport.wire.frame import build
 from actors.transport.wire.schema import Lane
-from orchestrator.testing.runtime.numpy_model import RUN
+from tests.worlds.runtime.numpy_model import RUN
 
 BLOCK = 100_000
 """Bytes that are sent at once."""

@@ -27,7 +27,7 @@ from benchmarks.hostile.mutations import Mallory, read_mutated_tickets
 from benchmarks.hostile.newcomer import dial_s
 from benchmarks.hostile.proofs import SignedSteps, proof_costs
 from benchmarks.hostile.run_spec import REPLICAS, STAGES
-from orchestrator.testing.runtime.numpy_model import RUN
+from tests.worlds.runtime.numpy_model import RUN
 
 FLOOD_MBIT_PER_S = 80.0
 

@@ -13,7 +13,7 @@ from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context
 from actors.transport.wire.schema import Lane
-from orchestrator.testing.runtime.numpy_model import RUN
+from tests.worlds.runtime.numpy_model import RUN
 
 SOURCE = "127.2.0.1"
 """Its address: no participant has it."""

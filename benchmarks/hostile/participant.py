@@ -34,7 +34,7 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from actors.transport.tcp import TcpTransport
 from benchmarks.hostile.run_spec import COMPUTE_S, attacked_spec
-from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
+from tests.worlds.runtime.numpy_shards import NumpyShardGroup
 
 INTERVAL_S = 0.5
 

@@ -6,8 +6,8 @@ import dataclasses
 from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
 from sharding.plan.partition import partition
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 
 STAGES = 2
 REPLICAS = 2

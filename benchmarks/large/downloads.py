@@ -13,10 +13,10 @@ from actors.shards.source_weights import SourceWeights
 from actors.shards.storage.frozen_weights import WeightChunks
 from benchmarks.large.shapes import shape_of, write_model
 from benchmarks.testbed.hub import COMMIT, NAME, serving
-from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.plan.partition import partition, stage_parameters
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.stage_tensors import stage_files
+from tests.worlds.runtime.numpy_model import base_spec
 
 MODEL = shape_of("llama-3.1-8b", hidden_size=512, intermediate_size=1792, vocab_size=16_032)
 FILE_BYTES = 5_000_000_000 // 64

@@ -17,10 +17,10 @@ from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from benchmarks.cheating.checked_run import settings_of
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.config import ModelConfig
 from sharding.engine.engine import StageEngine
 from sharding.train_config import TrainConfig
+from tests.worlds.runtime.numpy_model import base_spec
 
 MODEL = ModelConfig(vocab_size=256, hidden_size=576, num_layers=2, num_heads=9, num_kv_heads=3, intermediate_size=1536)
 """Two layers of SmolLM2-135M's shape."""

@@ -20,12 +20,12 @@ from orchestrator.planning.command import make_plan
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.plan_text import settings
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.testing import shards as simulated_shards
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime import numpy_shards
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import AveragingConfig
 from sharding.plan.codec_steps import CodecSteps
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 CLUB = str(RUN_CONFIGS / "club.yaml")
 LARGE_STEP = ("train.num_microbatches=64", "train.microbatch_size=1")
@@ -79,7 +79,7 @@ def virtual_error(plan: RunPlan, *, is_uneven: bool = False) -> float:
     spec = replace(spec, model=model, train=train, layout=cut, codec=config.codec, mesh=config.mesh)
     quality = Quality(home.delay_s, 0.0, up_bytes_per_s=home.up)
     with (
-        patch.object(numpy_shards, "UNEVEN", numpy_shards.UNEVEN if is_uneven else (1.0, 1.0)),
+        patch.object(simulated_shards, "UNEVEN", simulated_shards.UNEVEN if is_uneven else (1.0, 1.0)),
         patch.object(StageWeights, "frozen", _no_weights),
         patch.object(CodecSteps, "checks", lambda steps, step: False),  # only the first step would
         RuntimeWorld(0, [len(group) for group in layout.groups], spec, quality, 1.0, engine=SizedEngine) as world,

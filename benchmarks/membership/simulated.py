@@ -11,9 +11,10 @@ from collections.abc import Sequence
 from actors.membership.membership import Membership
 from actors.membership.state.events import Changed, Update
 from actors.membership.state.profile import MEMBERSHIP_PROFILES, MembershipProfile
+from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality
-from orchestrator.testing.world import Condition, Node
 from tests.worlds.membership.world import MembershipWorld
+from tests.worlds.nodes import Node
 
 HOMES = Quality(delay_s=0.02, jitter_s=0.06, loss=0.02)
 """Each direction. Lost messages are not repeated."""

@@ -52,10 +52,9 @@ from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run
 from orchestrator.run.joining.ticket_config import joining_config
 from orchestrator.run.participants.tickets import Ticket
+from orchestrator.testing.home import DOWN, Home
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.world import DOWN
 from tests.worlds.life.driver import ENDS
 from tests.worlds.life.program import Program, in_background, sleep
 from tests.worlds.life.system import StartsAgain

@@ -21,11 +21,11 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from benchmarks.cheating.checked_run import COMPUTE_S, MODEL, MakeEngine, SourceCode, settings_of, spec_of
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.home import Home
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig, CodecConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
+from tests.worlds.runtime.world import RuntimeWorld
 
 INTERVAL = 8
 LIMIT_S = 1e4

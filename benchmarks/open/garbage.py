@@ -9,7 +9,7 @@ from dataclasses import replace
 from actors.interface.fault_schedule import LATER_CHEATS, Lie
 from actors.interface.spec import ParticipantSpec
 from benchmarks.open.engine_world import INTERVAL, OpenEngineWorld, open_spec
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from sharding.engine.engine import EngineSpec, StageEngine
 
 SEEDS = (1, 2)

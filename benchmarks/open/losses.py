@@ -21,13 +21,13 @@ from orchestrator.config.loading import load
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from sharding.codecs.base import Array
 from sharding.codecs.whole_model import Crossings
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.model.stage import whole_model
 from sharding.plan.partition import trained_parameters
+from tests.worlds.runtime.faults import begin
 
 SEEDS = (1, 2)
 STEPS = 96

@@ -26,10 +26,10 @@ from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
 from orchestrator.run.participants.specs import participant_spec
-from orchestrator.testing.steps.exact_model import LENGTH
 from sharding.plan.memory import FP32
 from sharding.plan.optimizer_traits import checkpoint_values, common_values
 from sharding.plan.partition import StageSpec, partition
+from tests.worlds.steps.exact_model import LENGTH
 
 HOLDER_FLOPS = 77e9
 """Two cores."""

@@ -24,7 +24,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import GC_THRESHOLD, MBIT, OpenRunWorld
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.world import Condition
+from orchestrator.testing.home import Condition
 from sharding.codecs.learning_steps import rounds_between_sums
 from tests.worlds.steps.open_world import Member
 

@@ -44,12 +44,12 @@ from orchestrator.planning.layouts import host_time
 from orchestrator.planning.layouts.forecasts import HANDLING_S
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality, Site
-from orchestrator.testing.steps.exact_model import LENGTH, Engine, FlowingModel
-from orchestrator.testing.world import Condition
 from sharding.codecs.gradient_layout import GradientLayout
 from sharding.codecs.learning_steps import collects_sums
 from sharding.plan.memory import FP32
+from tests.worlds.steps.exact_model import LENGTH, Engine, FlowingModel
 from tests.worlds.steps.open_world import Member, OpenStepWorld
 from tests.worlds.steps.shards import ShardEffect
 from tests.worlds.steps.world import HEADER_BYTES

@@ -12,7 +12,7 @@ from orchestrator.open_run.admission.door import Admitted, Applicant, Door
 from orchestrator.open_run.admission.seating import Seating
 from orchestrator.planning.machines.known_cards import GEFORCE_SHARE
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.testing.world import Condition
+from orchestrator.testing.home import Condition
 from tests.worlds.steps.open_world import Member, OpenStepWorld
 
 DOOR_S = 10.0

@@ -16,10 +16,10 @@ from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.train_config import TrainConfig
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 MICROBATCHES = 12
 SIZE = 2

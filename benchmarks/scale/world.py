@@ -30,8 +30,9 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.schema.message import Channel
 from actors.steps.state_transfer.chunks import ChunksInMemory
 from actors.transport.security.identity import is_signed
+from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality
-from orchestrator.testing.world import Condition, Node, World
+from tests.worlds.nodes import Node, World
 from tests.worlds.steps.world import step_setup
 
 # Each way, and of each participant.

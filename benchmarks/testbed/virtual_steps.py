@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.core import effects
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.home import Home
+from tests.worlds.runtime.world import RuntimeWorld
 
 STEPS = 8
 WARM_UP = 2

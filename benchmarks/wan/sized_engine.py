@@ -11,10 +11,10 @@ import numpy as np
 from actors.interface.spec import ParticipantSpec
 from actors.steps.core.arrays import digest
 from checkpoint.format.slices import TensorSlice
-from orchestrator.testing.runtime.numpy_engine import Array, Arrays, Key, NumpyLoss
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums
+from tests.worlds.runtime.numpy_engine import Array, Arrays, Key, NumpyLoss
 
 
 class SizedEngine:

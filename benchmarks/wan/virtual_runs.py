@@ -20,12 +20,12 @@ from benchmarks.wan.wan_run import Round, WanRun, rounds_of
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.testing.home import Home
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.config import CodecConfig, ModelConfig
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 BYTE_TOKENS = 256
 """Vocabulary of the default data."""

@@ -1,275 +1,289 @@
-"""Nodes in virtual time, each with a pure core; crashes, restarts and pauses of their processes.
+"""Whole participants in virtual time: gossip mesh, step protocol, links, disks and shards together.
 
-A world knows no protocol: a subclass carries out the effects of its cores. A core is any object with
-`handle(now, event) -> effects` and `next_deadline()`.
+Every participant is a real `ParticipantRuntime` with the product's mesh, executor, queues, acceptor state on disk and
+shard supervisor. Only the layers below are simulated: the clock, the network, certificates and computing times.
 """
 
 from __future__ import annotations
 
-import enum
-import math
-from collections.abc import Callable, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+import dataclasses
+import random
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, Self
 
+from actors.interface.spec import ParticipantSpec
+from actors.steps.core import effects
+from actors.transport.memory.memory_transport import MemoryHub
+from orchestrator.testing.home import DOWN, Condition, Home, SimulatedFaults, start
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Network, Quality
-from orchestrator.testing.trace import Trace, Violation
+from orchestrator.testing.shards import SimulatedShards
+from orchestrator.testing.stub_crypto import StubCrypto
 
-_MAX_SAME_TIME = 1000
-"""A core that wants to be woken more often than this at the same time is stuck."""
-_MAX_BACKLOG = 100_000
+# Shortest and longest time to connect, to notice a broken connection, and to give up a silent one.
+FORM_S = (0.05, 0.5)
+BREAK_S = (0.02, 0.3)
+SILENCE_S = (4.0, 8.0)
 
-
-class Core(Protocol):
-    """A pure state machine."""
-
-    def handle(self, now: float, event: Any) -> Sequence[Any]:
-        """Take an event; return effects."""
-
-    def next_deadline(self) -> float | None:
-        """When it wants to be woken at the latest; None for never."""
+SHM = Path("/dev/shm")
+"""Disks of homes are here, in memory, if the system has it."""
 
 
-CoreT = TypeVar("CoreT", bound=Core)
+class SimulatedLinks:
+    """Implements `LinkConditions`: when messages arrive, and when each side notices that a link is lost.
+
+    Args:
+        now: returns the world's time.
+        network: carries messages.
+        rng: of the world.
+        condition: returns the condition of a peer's process.
+    """
+
+    def __init__(
+        self, now: Callable[[], float], network: Network, rng: random.Random, condition: Callable[[str], Condition]
+    ) -> None:
+        self._now = now
+        self._network = network
+        self._rng = rng
+        self._condition = condition
+
+    def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
+        """As over TCP: in order, and late instead of lost. Nothing arrives while a partition lasts."""
+        at = self._network.ordered_arrival(self._now(), sender, receiver, nbytes, urgent=not bulk)
+        return () if at is None else (at - self._now(),)
+
+    def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
+        """The size over the rate of the uplink or the downlink, whichever is lower."""
+        return self._network.transfer_s(sender, receiver, nbytes)
+
+    def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
+        """As datagrams: messages can be lost, duplicated and reordered."""
+        return tuple(at - self._now() for at in self._network.arrivals(self._now(), sender, receiver))
+
+    def cut(self, one: str, other: str) -> bool:
+        """Whether a partition in either direction or a paused process ends a link."""
+        paused = Condition.PAUSED in (self._condition(one), self._condition(other))
+        return paused or self._network.blocked(one, other) or self._network.blocked(other, one)
+
+    def notice_s(self, observer: str, peer: str, *, up: bool, vanished: bool) -> float:
+        """Seconds until a peer notices: few if the connection breaks, more if it only becomes silent."""
+        if up:
+            return self._rng.uniform(*FORM_S)
+        broken = vanished and self.refuses(peer) and not self._network.blocked(peer, observer)
+        return self._rng.uniform(*(BREAK_S if broken else SILENCE_S))
+
+    def refuses(self, peer: str) -> bool:
+        """Whether a dead process's machine refuses connections; a dead machine does not answer."""
+        return self._condition(peer) is not Condition.MACHINE_CRASHED
 
 
-class Condition(enum.Enum):
-    """Of a node's process and machine."""
+class VirtualWorld:
+    """Homes and their processes. It is a context manager, which removes the homes' disks at its end.
 
-    UP = "up"
-    PAUSED = "paused"
-    CRASHED = "crashed"
-    """The process is dead; its machine refuses connections."""
-    MACHINE_CRASHED = "machine crashed"
-    """The machine is dead, too, and does not answer."""
-
-
-DOWN = (Condition.CRASHED, Condition.MACHINE_CRASHED)
-
-
-class Node(Generic[CoreT]):
-    """One process in the world."""
-
-    __slots__ = (
-        "armed",
-        "backlog",
-        "condition",
-        "core",
-        "dies_after",
-        "dies_then",
-        "generation",
-        "linked",
-        "name",
-        "peer",
-        "second",
-        "sent",
-        "slow_s",
-        "spins",
-        "stalled_s",
-        "woken_at",
-    )
-
-    def __init__(self, peer: str, name: str, core: CoreT) -> None:
-        self.peer = peer
-        self.name = name
-        self.core = core
-        self.condition = Condition.UP
-        self.dies_after = 0
-        """The process dies after this many effects of one event, if the event has more; 0: it does not."""
-        self.dies_then: Callable[[], None] = _nothing
-        """Called after that death."""
-        self.generation = 0
-        """Number of the process: events for an earlier one do not reach a later one."""
-        self.armed = math.inf
-        self.backlog: list[Any] = []
-        self.linked: set[str] = set()
-        """Peers that have an open link to this process."""
-        self.second = self.sent = 0
-        """Messages sent in this second of the world."""
-        self.slow_s = 0.0
-        """Delay before it handles an event."""
-        self.stalled_s = 0.0
-        """How long its process was paused, until its next tick reports it."""
-        self.woken_at = -math.inf
-        self.spins = 0
-        """How often it was already woken at this time."""
-
-
-def _nothing() -> None:
-    """The default for `dies_then`."""
-
-
-class World(Generic[CoreT]):
-    """Drives cores.
+    `found` starts the first participants. Time passes only in `kernel.run`.
 
     Args:
         seed: replays everything.
         quality: of the network.
-        tick: makes the event that wakes a core; its argument is how long the process was paused, in seconds.
-        trace: records what happens.
+        compute_s: mean time of a microbatch at one stage.
+        engine: makes a participant's engine, from its spec and a seed.
+        crypto: signs for the participants.
     """
 
-    def __init__(self, seed: int, quality: Quality, tick: Callable[[float], Any], trace: Trace | None = None) -> None:
+    def __init__(
+        self,
+        seed: int,
+        quality: Quality,
+        compute_s: float,
+        engine: Callable[[ParticipantSpec, int], Any],
+        crypto: type[StubCrypto],
+    ) -> None:
         self.seed = seed
+        self.compute_s = compute_s
+        self.crypto = crypto
+        self.speeds: dict[str, float] = {}
+        """Name -> speed of a participant's device, 1.0 for all others."""
         self.kernel = Kernel(seed)
         self.network = Network(self.kernel.rng, quality, self.kernel)
-        self.nodes: dict[str, Node[CoreT]] = {}
-        self.trace = trace
-        self._tick = tick
-
-    # --- for subclasses ------------------------------------------------------------------------------------------
-
-    def perform(self, node: Node[CoreT], effect: Any) -> None:
-        """Carry out an effect of a node's core."""
-        raise NotImplementedError
-
-    def reborn(self, node: Node[CoreT], *, memory: bool) -> CoreT:
-        """A core for the next process of a node."""
-        raise NotImplementedError
-
-    def process_gone(self, node: Node[CoreT]) -> None:
-        """A process crashed: its links break."""
-
-    # --- time ----------------------------------------------------------------------------------------------------
+        self.folder = Path(tempfile.mkdtemp(prefix="tessera-world-", dir=SHM if SHM.is_dir() else None))
+        self.homes: dict[str, Home] = {}
+        self.reached: Counter[str] = Counter()
+        """How often each kind of fault has happened."""
+        self.closed = False
+        self.errors: list[BaseException] = []
+        """What engines have raised, and what processes have not caught."""
+        self.watch: Callable[[Home, effects.Effect], None] = lambda home, effect: None
+        """Called before each effect of each participant."""
+        self.hub = MemoryHub(
+            SimulatedLinks(lambda: self.now, self.network, self.kernel.rng, lambda peer: self.homes[peer].condition),
+            self._carry,
+        )
+        self._make_engine = engine
+        self._secrets: dict[str, bytes] = {"": b"the owner's secret"}
 
     @property
     def now(self) -> float:
         """Seconds since the beginning."""
         return self.kernel.now
 
-    def run(self, seconds: float) -> None:
-        """Let time pass."""
-        self.kernel.run(self.kernel.now + seconds)
+    def __enter__(self) -> Self:
+        return self
 
-    def add(self, peer: str, name: str, core: CoreT) -> Node[CoreT]:
-        """A new node."""
-        node = self.nodes[peer] = Node(peer, name, core)
-        self.arm(node)
-        return node
+    def __exit__(self, *error: object) -> None:
+        self.close()
 
-    def give(self, node: Node[CoreT], event: Any) -> None:
-        """Let a node's core handle an event now, before all that waits."""
-        generation = node.generation
-        for done, effect in enumerate(node.core.handle(self.kernel.now, event)):
-            if node.dies_after and done >= node.dies_after:
-                self.crash(node)
-                node.dies_then()
-            if node.generation != generation:
-                return
-            self.perform(node, effect)
-        self.arm(node)
+    def close(self) -> None:
+        """End all processes and remove the disks."""
+        self.closed = True
+        for home in self.homes.values():
+            if home.loop is not None:
+                home.loop.kill()
+        shutil.rmtree(self.folder, ignore_errors=True)
 
-    def arm(self, node: Node[CoreT]) -> None:
-        """Schedule a node's next wake-up. Each node has one, which moves only if it would come too late."""
-        due = node.core.next_deadline()
-        if due is not None and due < node.armed:
-            node.armed = due
-            self.kernel.at(due, self._wake, node, node.generation, due)
+    def _carry(
+        self, sender: str, receiver: str, nbytes: int, background: bool, arrived: Callable[[float], None]
+    ) -> bool:
+        """Implements `BulkCarrier` for homes that `network.place` has put into sites."""
+        has_site = sender in self.network.sites or receiver in self.network.sites
+        return has_site and self.network.transfer(sender, receiver, nbytes, arrived, background=background)
 
-    def _wake(self, node: Node[CoreT], generation: int, armed: float) -> None:
-        if node.generation != generation or node.armed != armed:
+    # --- homes -------------------------------------------------------------------------------------------------------
+
+    def _add_home(self, spec: ParticipantSpec) -> Home:
+        peer, secret = self.crypto.new_identity(self.kernel.rng)
+        self._secrets[peer] = secret
+        folder = self.folder / spec.name
+        folder.mkdir()
+        home = self.homes[peer] = Home(peer, dataclasses.replace(spec, folder=str(folder)), folder)
+        return home
+
+    def _start_founders(self) -> None:
+        for number, home in enumerate(self.homes.values()):
+            first = tuple(f"memory:{place + 1}" for place in range(min(3, len(self.homes))) if place != number)
+            self._start(home, first)
+
+    def found(self, specs: Iterable[ParticipantSpec]) -> None:
+        """Begin the run with participants whose specs a launcher has made. The world's layout must be empty."""
+        assert not self.homes
+        for spec in specs:
+            self._add_home(spec)
+        self._start_founders()
+
+    def admit(self, spec: ParticipantSpec) -> Home:
+        """Let a participant with a spec of its own join through one that runs."""
+        home = self._add_home(spec)
+        self._start(home, self._running_address())
+        return home
+
+    def _start(self, home: Home, first: tuple[str, ...]) -> None:
+        def shards(spec: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> SimulatedShards:
+            rng = random.Random(self.kernel.rng.getrandbits(64))
+            home.shards = self._new_shards(home, spec, on_lost, rng, self.compute_s / self.speeds.get(home.name, 1.0))
+            return home.shards
+
+        crypto = self.crypto(self._secrets, home.peer)
+        watcher = SimulatedFaults(home, self._seen)
+        start(home, self.kernel, self.hub, crypto, first, shards, lambda spec, victim: watcher, self._ended)
+        assert home.loop is not None
+        home.loop.on_error = self.errors.append
+
+    def named(self, name: str) -> Home:
+        """The home of the participant with this name."""
+        return next(home for home in self.homes.values() if home.name == name)
+
+    def up(self) -> list[Home]:
+        """Homes whose process runs."""
+        return [home for home in self.homes.values() if home.up]
+
+    def _running_address(self) -> tuple[str, ...]:
+        """The address of a participant that runs; empty if none does."""
+        meshes = [home.runtime.gossip for home in self.up() if home.runtime is not None]
+        addresses = [mesh.core.record.addresses[0].removeprefix("tcp:") for mesh in meshes]
+        return (self.kernel.rng.choice(addresses),) if addresses else ()
+
+    # --- processes ---------------------------------------------------------------------------------------------------
+
+    def crash(self, home: Home, *, machine: bool = False) -> None:
+        """Kill the process of a home, or its whole machine."""
+        if home.condition in DOWN:
             return
-        node.armed = math.inf
-        if node.condition is not Condition.UP:
+        self._end(home, Condition.MACHINE_CRASHED if machine else Condition.CRASHED)
+        self.say(home, "machine crash" if machine else "crash")
+
+    def _end(self, home: Home, condition: Condition) -> None:
+        assert home.loop is not None
+        home.loop.kill()
+        self.network.drop_transfers(home.peer)
+        home.condition = condition
+        home.since = self.now
+        home.dies_after = 0
+        if home.transport is not None:
+            home.transport.vanish()
+        home.runtime = home.transport = home.shards = None
+        self._disturbed()
+
+    def _ended(self, home: Home) -> None:
+        """The process ended by itself."""
+        if home.up:
+            self._end(home, Condition.CRASHED)
+            home.gone = True
+            self.say(home, "ends")
+
+    def restart(self, home: Home, *, memory: bool = True, clock_off_s: float = 0.0) -> None:
+        """Start a new process of the same identity. Without memory its disk is empty, and it joins as newcomers do."""
+        if home.condition not in DOWN or home.gone:
             return
-        due = node.core.next_deadline()
-        if due is None or due > self.kernel.now:
-            self.arm(node)
-            return
-        node.spins = node.spins + 1 if node.woken_at == self.kernel.now else 0
-        node.woken_at = self.kernel.now
-        if node.spins > _MAX_SAME_TIME:
-            raise self.violation(f"{node.name} wants to be woken at {due:.3f} again and again")
-        self.give(node, self._next_tick(node))
+        home.clock_off_s = clock_off_s
+        first: tuple[str, ...] = ()
+        if not memory:
+            self._wipe_disk(home)
+            first = self._running_address()
+        self.say(home, "restarts" if memory else "restarts without memory")
+        self._disturbed()
+        self._start(home, first)
 
-    def _next_tick(self, node: Node[CoreT]) -> Any:
-        stalled_s = node.stalled_s
-        node.stalled_s = 0.0
-        return self._tick(stalled_s)
+    def _wipe_disk(self, home: Home) -> None:
+        shutil.rmtree(home.folder)
+        home.folder.mkdir()
 
-    def deliver(self, node: Node[CoreT], generation: int, event: Any) -> None:
-        """An event reaches a node, unless the process that it was meant for is dead."""
-        if node.generation != generation:
-            return
-        if node.condition is Condition.UP:
-            if node.slow_s:
-                self.kernel.after(node.slow_s, self._late, node, generation, event)
-            else:
-                self.give(node, event)
-        elif node.condition is Condition.PAUSED and len(node.backlog) < _MAX_BACKLOG:
-            node.backlog.append(event)
+    def pause(self, home: Home, seconds: float) -> None:
+        """Stop a process and resume it later."""
+        if home.up and home.loop is not None:
+            home.condition = Condition.PAUSED
+            home.loop.pause()
+            self.say(home, f"pauses for {seconds:.1f} s")
+            self.kernel.after(seconds, self._resume, home, home.loop)
+            self.changed()
 
-    def _late(self, node: Node[CoreT], generation: int, event: Any) -> None:
-        if node.generation == generation and node.condition is Condition.UP:
-            self.give(node, event)
+    def _resume(self, home: Home, loop: object) -> None:
+        if home.loop is loop and home.condition is Condition.PAUSED and home.loop is not None:
+            home.condition = Condition.UP
+            home.since = self.now
+            self.say(home, "resumes")
+            home.loop.resume()
+            self.changed()
 
-    # --- faults --------------------------------------------------------------------------------------------------
+    def changed(self) -> None:
+        """The network changed: links review their state."""
+        self._disturbed()
+        self.hub.changed()
 
-    def pause(self, node: Node[CoreT], seconds: float) -> None:
-        """Stop a process and resume it later, as SIGSTOP and SIGCONT do."""
-        if node.condition is Condition.UP:
-            node.stalled_s = seconds
-            node.condition = Condition.PAUSED
-            self.say(node, ("pause", f"{seconds:.2f}"))
-            self.kernel.after(seconds, self._resume, node, node.generation)
+    # --- what a world that checks its participants extends -----------------------------------------------------------
 
-    def _resume(self, node: Node[CoreT], generation: int) -> None:
-        """Timers or messages come first: both happen in a real event loop."""
-        if node.generation != generation or node.condition is not Condition.PAUSED:
-            return
-        node.condition = Condition.UP
-        self.say(node, ("resume",))
-        backlog = node.backlog
-        node.backlog = []
-        node.armed = math.inf
-        if self.kernel.rng.random() < 0.5:
-            self.give(node, self._next_tick(node))
-        for event in backlog:
-            self.give(node, event)
-        self.arm(node)
+    def _new_shards(
+        self, home: Home, spec: ParticipantSpec, on_lost: Callable[[str], None], rng: random.Random, compute_s: float
+    ) -> SimulatedShards:
+        return SimulatedShards(spec, on_lost, rng, compute_s, self._make_engine, self.errors.append)
 
-    def crash(self, node: Node[CoreT], *, machine: bool = False) -> None:
-        """Kill a process, or its whole machine."""
-        if node.condition in DOWN:
-            return
-        node.condition = Condition.MACHINE_CRASHED if machine else Condition.CRASHED
-        node.generation += 1
-        node.dies_after = 0
-        node.backlog.clear()
-        self.network.drop_transfers(node.peer)
-        node.armed = math.inf
-        self.say(node, ("machine crash" if machine else "crash",))
-        if not machine:
-            self.process_gone(node)
+    def _seen(self, home: Home, effect: effects.Effect) -> None:
+        self.watch(home, effect)
 
-    def crash_between(self, node: Node[CoreT], effects: int, then: Callable[[], None]) -> None:
-        """Kill a process after this many effects of the next event that has more of them; then call `then`."""
-        node.dies_after = effects
-        node.dies_then = then
+    def _disturbed(self) -> None:
+        """Called when a process or a link has changed."""
 
-    def restart(self, node: Node[CoreT], *, memory: bool) -> None:
-        """Start a new process of the same identity."""
-        if node.condition in DOWN:
-            node.condition = Condition.UP
-            node.core = self.reborn(node, memory=memory)
-            self.say(node, ("restart", "with memory" if memory else "without memory"))
-            self.arm(node)
-
-    # --- reading -------------------------------------------------------------------------------------------------
-
-    def named(self, name: str) -> Node[CoreT]:
-        """The node of that name."""
-        return next(node for node in self.nodes.values() if node.name == name)
-
-    def up(self) -> list[Node[CoreT]]:
-        """Nodes whose process runs."""
-        return [node for node in self.nodes.values() if node.condition is Condition.UP]
-
-    def say(self, node: Node[CoreT], what: Any) -> None:
-        """Add a line to the trace."""
-        if self.trace is not None:
-            self.trace.add(self.kernel.now, node.name, what)
-
-    def violation(self, what: str) -> Violation:
-        """The exception for a broken invariant, with the seed and the trace."""
-        return Violation(self.seed, what, self.trace or Trace())
+    def say(self, home: Home, what: Any) -> None:
+        """Called with what happens to a home, for a trace."""

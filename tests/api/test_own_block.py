@@ -17,9 +17,7 @@ from orchestrator.artifacts.saved.changed_settings import changed_settings
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.reference.training import run_reference
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
-from orchestrator.testing.runtime.real_engine import real_engine
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.real_engine import real_engine
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.kv_cache import KVCache
 from sharding.model.stage import build_stage, whole_model
@@ -33,6 +31,8 @@ from tessera.nn import LlamaBlock
 from tests.integration.helpers import committed
 from tests.orchestrator.artifacts.export.runs import IDS, SMALL, train
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 LLAMA = ModelConfig(vocab_size=11, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=12)
 EXAMPLE = Path(__file__).parents[2] / "examples" / "own_block.py"

@@ -10,9 +10,9 @@ import pytest
 from actors.interface.spec import ParticipantSpec
 from actors.steps.consensus.committed_view import Voter
 from checkpoint.config import CheckpointConfig
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.home import Home
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 REPAIRS = {"rerouted", "reset", "averaging", "excluded", "lost", "view", "overdue", "resigned", "damaged"}
 

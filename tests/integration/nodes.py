@@ -15,9 +15,9 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
 from orchestrator.run.mirror.copying import LaunchCopies, find_sources
 from orchestrator.run.mirror.disks import OwnDisk
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from tests.integration.helpers import spec
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 
 @dataclass(eq=False)

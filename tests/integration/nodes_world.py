@@ -37,11 +37,11 @@ from orchestrator.run.elastic import observation as do
 from orchestrator.run.elastic.growth import Growth
 from orchestrator.run.elastic.observation import NodeState, Observation, ParticipantState
 from orchestrator.run.elastic.recovery import Recovery
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec, reference
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import DOWN
+from orchestrator.testing.home import DOWN
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec, reference
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.seeds import parser, run_seeds
+from tests.worlds.trace import Trace
 
 TICK_S = 0.25
 WITHOUT_HEAD_S = 60.0

@@ -18,11 +18,11 @@ from orchestrator.artifacts.trustee.rules import Policy
 from orchestrator.artifacts.trustee.service import Trustee
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
 from orchestrator.telemetry.ledger.genesis import Genesis, founding_text, settings_hash
-from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.testing.trace import Trace
 from sharding.config import ModelConfig
 from tests.integration.helpers import spec
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 MODEL = ModelConfig(vocab_size=11, hidden_size=4, num_layers=4, num_heads=1, num_kv_heads=1, intermediate_size=4)
 

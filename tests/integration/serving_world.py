@@ -5,14 +5,14 @@ from __future__ import annotations
 from actors.inference.generating_shard import GeneratingShard
 from actors.inference.serving.events import Requested
 from actors.inference.serving_setup import kept_channels
-from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.generation.engine import ServingEngine
 from sharding.local_config import LocalConfig
 from sharding.sections import Sections
 from tests.actors.inference.serving.world import Stream
 from tests.worlds.runtime.generating_shards import inference_of
+from tests.worlds.runtime.numpy_shards import NumpyShardGroup
+from tests.worlds.runtime.world import RuntimeWorld
 
 BATCH_S = 0.01
 LOCAL = LocalConfig(device="cpu", zero_stage=0)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from tests.integration.helpers import voters
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 
 def slow_run() -> RuntimeWorld:

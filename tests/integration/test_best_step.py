@@ -12,13 +12,13 @@ from checkpoint.catalog import checkpoint_ids, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.export.places import find_checkpoint
-from orchestrator.testing.runtime import numpy_shards
-from orchestrator.testing.runtime.numpy_model import CountingTokens
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
+from orchestrator.testing import shards as simulated_shards
 from sharding.config import AveragingConfig
 from tests.integration.helpers import spec
 from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.runtime.numpy_model import CountingTokens
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +63,7 @@ def test_a_run_stops_after_its_patience_and_keeps_the_best_checkpoint_although_i
 
 
 def test_a_store_that_is_slower_than_the_validations_gets_the_best_checkpoint_and_the_last(tmp_path, monkeypatch):
-    monkeypatch.setattr(numpy_shards, "WRITE_S", 1.0)
+    monkeypatch.setattr(simulated_shards, "WRITE_S", 1.0)
     run = slowly(spec(2, 1, CheckpointConfig(str(tmp_path), interval=1, keep_last=1), **STOPS))
     with RuntimeWorld(0, [1, 1], run) as world:
         best = lowest(world)

@@ -9,12 +9,12 @@ import pytest
 
 from orchestrator.telemetry.profile.bottleneck import Limit
 from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline
+from orchestrator.testing.home import Home
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.train_config import ScheduleName
 from tests.integration.helpers import committed, of_stage
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 STEPS = 6
 Slow = Callable[[RuntimeWorld], None]

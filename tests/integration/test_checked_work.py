@@ -13,10 +13,10 @@ from actors.steps.core.setup import ConsensusConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.terminal.mesh_map import render_status
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import AveragingConfig
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 pytestmark = pytest.mark.slow
 

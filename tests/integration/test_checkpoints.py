@@ -11,11 +11,11 @@ from actors.interface.spec import ParticipantSpec
 from checkpoint.catalog import CheckpointState, catalog, newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from sharding.config import ModelConfig
 from tests.effort import some_seeds
 from tests.integration.helpers import assert_trained, committed, spec
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 LAYERS = ModelConfig("", vocab_size=11, hidden_size=4, num_layers=4, num_heads=1, num_kv_heads=1, intermediate_size=4)
 """Four layers, for one to four stages."""

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from checkpoint.storage.store import Store
-from orchestrator.testing.trace import Trace, Violation
 from tests.worlds.nights.seeds import one_seed
 from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.trace import Trace, Violation
 
 pytestmark = pytest.mark.slow
 

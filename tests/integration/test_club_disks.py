@@ -15,10 +15,10 @@ from actors.run_events.participant import StateDropped
 from actors.steps.core.effects import Notify
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.terminal.mesh_map import render_status
-from orchestrator.testing.runtime.process_loop import ProcessKilledError
-from orchestrator.testing.trace import Trace
+from orchestrator.testing.process_loop import ProcessKilledError
 from tests.effort import by_effort
 from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.trace import Trace
 
 pytestmark = pytest.mark.slow
 

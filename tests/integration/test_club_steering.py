@@ -12,10 +12,10 @@ from actors.club.agreed_file import Agreed, note_requested
 from actors.steps.consensus.change_order import ChangeOrder
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.storage.store import Store
-from orchestrator.testing.runtime.numpy_model import reference
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.plan.steering import CHECKPOINT_INTERVAL, GO_BACK, SNAPSHOT_INTERVAL, Change, has_gone_back
 from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.runtime.numpy_model import reference
 from tests.worlds.strangers.tokens import OpenNumberedTokens
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.testing.trace import Trace
 from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.trace import Trace
 
 pytestmark = pytest.mark.slow
 

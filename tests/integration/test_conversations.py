@@ -15,14 +15,14 @@ from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.reference.training import run_reference
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec, reference
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.stage import whole_model
 from sharding.plan.partition import partition
 from sharding.train_config import TrainConfig
 from tests.integration.helpers import committed
 from tests.sharding.support.engines import build_engine, one_rank  # noqa: F401 (a fixture)
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec, reference
+from tests.worlds.runtime.world import RuntimeWorld
 
 MODEL = ModelConfig(vocab_size=256, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=8)
 TRAIN = TrainConfig(steps=1, seq_len=48, microbatch_size=3, num_microbatches=2, validation_microbatches=2)

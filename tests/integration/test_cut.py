@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
+from orchestrator.testing.home import Home
 from tests.effort import some_seeds
 from tests.integration.helpers import assert_trained, committed, spec, voters
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 PLACES = tuple((f"s{stage}r{replica}", stage, replica) for stage in range(2) for replica in range(3))
 

@@ -14,7 +14,7 @@ from benchmarks.families.equality import IDS, relative_error
 from benchmarks.preference.pairs import write_pairs
 from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.saved_model import open_saved_model
-from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.real_engine import real_engine
 from sharding.model.stage import whole_model
 from tests.integration.test_preference import DPO
 from tests.integration.tuning import LORA, in_one_process, losses, records, resolved, spec_of, trained, world_of

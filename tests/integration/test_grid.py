@@ -9,12 +9,12 @@ import pytest
 from actors.interface.fault_schedule import StepPhase, parse
 from benchmarks.fault_grid import Cell, cells
 from benchmarks.testbed.cluster import PHASES
-from orchestrator.testing.runtime.faults import RuntimeSchedule
-from orchestrator.testing.runtime.numpy_model import CountingTokens, Reference, reference
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
+from orchestrator.testing.injection import RuntimeSchedule
 from tests.effort import by_effort
 from tests.integration.helpers import assert_trained, spec, voters
+from tests.worlds.runtime.numpy_model import CountingTokens, Reference, reference
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 pytestmark = pytest.mark.slow
 

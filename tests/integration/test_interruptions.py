@@ -19,14 +19,14 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from orchestrator.data.samples.corpus_tokens import CorpusTokens
-from orchestrator.testing.runtime.numpy_model import reference
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.plan.steering import Change
 from tessera import Callback, StopRun
 from tessera.testing import simulate
 from tests.effort import by_effort
 from tests.integration.helpers import spec
 from tests.integration.test_club_steering import LabsWorld
+from tests.worlds.runtime.numpy_model import reference
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.strangers.tokens import OpenNumberedTokens
 
 pytestmark = pytest.mark.slow

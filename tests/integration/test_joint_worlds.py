@@ -13,15 +13,15 @@ from actors.steps.core import events
 from actors.steps.core.effects import Effect, SaveAcceptorState, Send
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace, Violation
+from orchestrator.testing.home import Home
 from tests.actors.steps.worlds.repairs import out_of_range
 from tests.effort import by_effort
 from tests.worlds.runtime import seeds
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.seeds import many
+from tests.worlds.trace import Trace, Violation
 
 SEEDS = by_effort(quick=2, usual=3, long=500)
 REPAIRS = {"reset": (0.1, 0.25), "rerouted": (0.7, 1.6), "excluded": (0.25, 0.7), "damaged": (0.0, 0.0)}

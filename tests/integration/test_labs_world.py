@@ -12,7 +12,6 @@ from orchestrator.club.formats import approval
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.telemetry.incidents.waiting import awaited_members
-from orchestrator.testing.trace import Violation
 from tests.worlds.life.labs import jobs
 from tests.worlds.life.labs.login_node import on_login_node
 from tests.worlds.life.labs.player import LabsPlayer
@@ -20,6 +19,7 @@ from tests.worlds.life.labs.story import NAMES, Blow, Incident, Lab, LabsStory, 
 from tests.worlds.life.machine import CLUB
 from tests.worlds.life.rule_watch import RuleViolation
 from tests.worlds.life.world import LifeWorld
+from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
 THREE = tuple(map(Lab, NAMES[:3]))

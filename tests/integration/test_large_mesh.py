@@ -21,10 +21,10 @@ from actors.steps.core.setup import StepSetup
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.identity import Identity, Owner, read_chain
 from actors.transport.security.vouchers import Voucher, renewal_for
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
 from sharding.plan.partition import partition, unassigned_stage
 from tests.actors.transport.helpers import figure, made_days_ago
 from tests.integration.test_participant_process import quick  # noqa: F401
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 
 STAGES, REPLICAS = map(int, os.environ.get("TESSERA_MESH", "4x2").split("x"))
 BASE = replace(base_spec(STAGES, REPLICAS, steps=100_000), profile="wan")

@@ -17,10 +17,10 @@ from actors.transport.connections import address, sockets
 from actors.transport.connections.address import split_address
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.run.participants.tickets import reachable_addresses
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
 from sharding.plan.partition import partition, unassigned_stage
 from tests.integration.test_large_mesh import until
 from tests.integration.test_participant_process import quick  # noqa: F401
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 
 pytestmark = pytest.mark.usefixtures("quick")
 LAN = "127.0.0.2"

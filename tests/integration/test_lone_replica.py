@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from actors.shards import shard
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from tests.integration.helpers import assert_trained, committed, spec, voters
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 
 @pytest.mark.slow

@@ -8,10 +8,10 @@ import pytest
 
 from actors.participant.storage.stable_storage import ACCEPTOR
 from actors.transport.wire.schema import pack
-from orchestrator.testing.runtime.numpy_model import RUN
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from tests.integration.helpers import assert_trained, committed, spec
+from tests.worlds.runtime.numpy_model import RUN
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 OLD = pack({"run_id": RUN, "vote": {"life": 1, "promised": 2}})
 

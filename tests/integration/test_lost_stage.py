@@ -9,9 +9,9 @@ import pytest
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from tests.integration.helpers import assert_trained, committed, event_texts, of_stage, spec, voters
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 
 def timelines(world: RuntimeWorld) -> list[int]:

@@ -15,10 +15,10 @@ from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.participant.process import ParticipantProcess
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.identity import Owner
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec, reference
 from sharding.plan.partition import partition
 from tests.actors.transport.helpers import figure
 from tests.integration.test_participant_process import quick  # noqa: F401
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec, reference
 
 STEPS, DEATH, MAX_LINKS = 20, 8, 64
 SILENCE_S = 600.0

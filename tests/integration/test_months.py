@@ -12,13 +12,13 @@ from actors.inference.accounting.own_tallies import OwnTallies
 from actors.steps.core import effects
 from actors.steps.durability.messages import CheckpointAnnounced
 from benchmarks import months
-from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
 from tests.worlds.months.audit import audit
 from tests.worlds.months.planted import planted
 from tests.worlds.months.seeds import play
 from tests.worlds.months.story import Feature, Incident, Story, Trouble, story_of
 from tests.worlds.months.world import MonthsWorld, Stalled
+from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
 KEEPERS, BUCKET, LIARS = (frozenset({one}) for one in (Feature.KEEPERS, Feature.BUCKET, Feature.LIARS))

@@ -14,7 +14,6 @@ from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.founding.joining import approve_founding
 from orchestrator.club.people.governance import Governance
 from orchestrator.config.run_config import ConfigError
-from orchestrator.testing.trace import Violation
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.story import FOUR, SLOW, Story, Strike
 from tests.integration.test_steering_with_cuts import stop_at
@@ -24,6 +23,7 @@ from tests.worlds.life.labs.jobs import JobState
 from tests.worlds.life.labs.login_node import on_login_node
 from tests.worlds.life.labs.story import Lab
 from tests.worlds.life.machine import CLUB
+from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
 

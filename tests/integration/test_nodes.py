@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.run.elastic import recovery
-from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
 from tests.integration import nodes_world
 from tests.integration.nodes_world import Happening, NodesWorld
+from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
 

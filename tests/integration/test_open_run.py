@@ -19,13 +19,13 @@ from actors.steps.rounds.flowing.phases import FlowWorkPhase
 from actors.steps.rounds.flowing.trace import trace_of
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.trace import Violation
 from sharding.plan.steering import Change
 from tests.effort import by_effort
+from tests.worlds.runtime.faults import begin
 from tests.worlds.strangers import forgeries, seeds, sybil
 from tests.worlds.strangers.audit import OpenAudit
 from tests.worlds.strangers.world import OpenWorld
+from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
 

@@ -20,10 +20,9 @@ from actors.participant import process, process_lifetime
 from actors.participant.process import ParticipantProcess
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Owner
-from orchestrator.testing.runtime.numpy_model import CountingTokens
-from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
-from orchestrator.testing.runtime.world import base_spec
 from sharding.plan.partition import partition
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
+from tests.worlds.runtime.numpy_shards import NumpyShardGroup
 
 pytestmark = pytest.mark.connected
 

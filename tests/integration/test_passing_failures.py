@@ -13,12 +13,12 @@ from actors.steps.core.setup import ConsensusConfig
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.config import AveragingConfig
 from tests.integration.helpers import assert_trained, committed
 from tests.integration.sealed_world import Training
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 pytestmark = pytest.mark.slow
 

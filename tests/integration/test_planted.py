@@ -11,11 +11,11 @@ import pytest
 
 from actors.messaging.send_queues import SendQueues
 from actors.steps.averaging.messages import GradientSlice
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Violation
 from tests.integration.helpers import event_texts
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Violation
 
 
 @pytest.fixture

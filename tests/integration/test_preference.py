@@ -10,7 +10,7 @@ import pytest
 
 from actors.run_events.driver import ReferenceChosen, ScoredPairsKept
 from benchmarks.preference.pairs import write_pairs
-from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.real_engine import real_engine
 from tests.integration.helpers import of_stage
 from tests.integration.tuning import (
     LORA,

@@ -18,12 +18,12 @@ from actors.steps.core.arrays import digest
 from actors.steps.state_transfer.fetcher import MAX_AHEAD
 from actors.steps.state_transfer.messages import StateChunk, TransferKind, transfer_kind
 from actors.steps.state_transfer.weight_transfer import WeightProvider
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.world import RuntimeWorld
 from sharding.plan.partition import whole_stage
 from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.stage_tensors import stage_shapes
 from tests.integration.helpers import assert_trained, committed, event_texts, of_stage, spec, voters
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.world import RuntimeWorld
 
 pytestmark = pytest.mark.slow
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from actors.membership.state.statements import revocation
-from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.stub_crypto import StubCrypto
 from tests.integration.helpers import assert_trained, committed, spec, voters
+from tests.worlds.runtime.world import RuntimeWorld
 
 
 @pytest.mark.slow

@@ -12,15 +12,15 @@ import pytest
 from actors.steps.core import effects
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.real_engine import real_engine
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.real_engine import real_engine
 from sharding.config import AveragingConfig, CodecConfig
 from tests.effort import by_effort
 from tests.integration.test_rounds import SourceCode, llama
 from tests.sharding.support.engines import one_rank
 from tests.worlds.runtime import seeds
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.seeds import many
 
 __all__ = ["one_rank"]

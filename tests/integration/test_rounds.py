@@ -22,19 +22,19 @@ from orchestrator.run.reference.routes import RoundRoutes
 from orchestrator.run.reference.training import ReferenceStep, train_steps
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine, NumpyLoss
-from orchestrator.testing.runtime.numpy_model import FINGERPRINT, Reference, base_spec
-from orchestrator.testing.runtime.real_engine import real_engine
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Violation
+from orchestrator.testing.real_engine import real_engine
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.plan.codec_steps import CodecSteps
 from tests.effort import by_effort
 from tests.integration.helpers import finish
 from tests.sharding.support.engines import one_rank
 from tests.worlds.runtime import seeds
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.numpy_engine import NumpyEngine, NumpyLoss
+from tests.worlds.runtime.numpy_model import FINGERPRINT, Reference, base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.seeds import many
+from tests.worlds.trace import Violation
 
 __all__ = ["one_rank"]
 pytestmark = pytest.mark.slow

@@ -20,10 +20,10 @@ from checkpoint.sealing.requests import KeyAnswer, KeyRequest
 from orchestrator.artifacts.trustee import by_files
 from orchestrator.artifacts.trustee.service import Trustee
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.stub_crypto import StubCrypto, credential_of
 from tests.integration.helpers import assert_trained, committed, event_texts, of_stage, voters
 from tests.integration.sealed_world import AddOnly, Training
+from tests.worlds.runtime.world import RuntimeWorld
 
 pytestmark = pytest.mark.slow
 

@@ -10,11 +10,11 @@ from actors.inference.serving.requests import Reason, Request
 from actors.interface.serve_config import ServeConfig
 from actors.steps.core import effects
 from checkpoint.config import CheckpointConfig
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from tests.integration.serving_world import ServingWorld
 from tests.sharding.generation.pipeline import plain_answers, prompts_for
 from tests.sharding.support.engines import one_rank as one_rank
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 
 pytestmark = pytest.mark.slow
 MODEL = ModelConfig(vocab_size=11, hidden_size=16, num_layers=3, num_heads=2, num_kv_heads=1, intermediate_size=16)

@@ -10,13 +10,13 @@ from actors.interface.status import RunPhase
 from actors.participant.runtime import MAX_GATHER_S
 from checkpoint.config import CheckpointConfig
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
 from tests.integration.helpers import assert_trained, committed, finish, spec
 from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.strangers import seeds
 from tests.worlds.strangers.world import OpenWorld
+from tests.worlds.trace import Trace
 
 pytestmark = pytest.mark.slow
 

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from orchestrator.testing.runtime import numpy_shards
 from tests.integration.nodes import Cluster
 from tests.integration.test_club_disks import club, saved
+from tests.worlds.runtime import numpy_shards
 
 pytestmark = pytest.mark.slow
 

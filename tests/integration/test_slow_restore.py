@@ -9,9 +9,9 @@ import pytest
 from actors.interface import spec as specs
 from actors.run_events.participant import StateDropped
 from actors.steps.core.effects import FetchCheckpoint, LoadSnapshot, Notify
-from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
-from orchestrator.testing.trace import Trace
 from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.runtime.numpy_shards import NumpyShardGroup
+from tests.worlds.trace import Trace
 
 pytestmark = pytest.mark.slow
 RESTORE_S = 20 * 60

@@ -19,13 +19,13 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.run.reference.training import Steered, run_reference
-from orchestrator.testing.runtime.numpy_model import RUN
-from orchestrator.testing.runtime.real_engine import real_engine
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.real_engine import real_engine
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.model.stage import whole_model
 from tests.integration.helpers import finish
 from tests.sharding.support.engines import one_rank
+from tests.worlds.runtime.numpy_model import RUN
+from tests.worlds.runtime.world import RuntimeWorld
 
 __all__ = ["one_rank"]
 

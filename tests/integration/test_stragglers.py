@@ -10,11 +10,11 @@ import pytest
 from actors.steps.core import effects
 from actors.steps.core.timers import Backoff
 from actors.steps.rounds.exact.planner import Planner
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Violation
+from orchestrator.testing.home import Home
 from tests.integration.helpers import assert_trained, committed
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
 TENSOR_BYTES = 4096

@@ -16,7 +16,6 @@ from orchestrator.club.people.leaving import leave_for_good
 from orchestrator.club.switching.progress import Progress
 from orchestrator.club.switching.rule import ABSENT_S
 from orchestrator.config.run_config import ConfigError
-from orchestrator.testing.trace import Violation
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
 from tests.integration.switching.story import FOUR, SLOW, Story, Strike
@@ -25,6 +24,7 @@ from tests.worlds.life.labs.login_node import on_login_node
 from tests.worlds.life.labs.story import NAMES, Blow, Lab
 from tests.worlds.life.machine import CLUB
 from tests.worlds.life.world import LifeWorld
+from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
 

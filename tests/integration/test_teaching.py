@@ -19,7 +19,7 @@ from orchestrator.club.folder.stored_state import StoredState
 from orchestrator.club.folder.version_results import host_standing
 from orchestrator.club.formats.versions import Version, is_worse
 from orchestrator.run.reference.training import train_whole_model
-from orchestrator.testing.runtime.real_engine import real_engine
+from orchestrator.testing.real_engine import real_engine
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.model.stage import whole_model
 from tests.integration.test_preference import kill_after_work

@@ -7,8 +7,8 @@ from dataclasses import replace
 from actors.interface.status import RunPhase
 from actors.participant import runtime
 from actors.participant.fallback_reporter import FallbackReporter
-from orchestrator.testing.runtime.world import RuntimeWorld
 from tests.integration.helpers import committed, spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 
 def test_a_driver_gets_every_record_whole_from_whichever_participant_is_left(monkeypatch) -> None:

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
 from tests.integration.helpers import REPAIRS, assert_trained, committed, event_texts, of_stage, voters
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 
 @pytest.mark.slow

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from orchestrator.data.errors import DataError
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.home import Home
 from tests.integration.helpers import assert_trained, event_texts
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 
 class OtherTokens(CountingTokens):

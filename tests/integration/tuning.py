@@ -13,10 +13,10 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.run.reference.training import run_reference
-from orchestrator.testing.runtime.real_engine import real_engine
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.real_engine import real_engine
 from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.pretrained.models import save_model
+from tests.worlds.runtime.world import RuntimeWorld
 
 SETTINGS = (
     *("run_id=tuning", "model.pretrained=base", "data.source=rows.jsonl", "data.holdout=0.2", "codec.name=dense"),

@@ -26,8 +26,8 @@ from orchestrator.cli.arguments import parse_arguments
 from orchestrator.config.loading import load
 from orchestrator.run.participants.invitations import invited_specs, read_invitation
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.testing.runtime.numpy_model import CountingTokens, base_spec
-from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
+from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
+from tests.worlds.runtime.numpy_shards import NumpyShardGroup
 
 LIMIT_S = 300.0
 

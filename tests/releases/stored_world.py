@@ -7,9 +7,9 @@ from pathlib import Path
 
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.real_engine import real_engine
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.home import Home
+from orchestrator.testing.real_engine import real_engine
+from tests.worlds.runtime.world import RuntimeWorld
 
 
 class StoredWorld(RuntimeWorld):

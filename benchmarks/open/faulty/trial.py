@@ -13,9 +13,9 @@ from actors.steps.consensus.commit_record import CommitRecord
 from benchmarks.open.faulty.outcome import Figure, Outcome, published_figures, shared, summed_figures
 from benchmarks.open.faulty.scenes import Scene
 from benchmarks.open.faulty.worlds import LabWorld, WatchedWorld
-from orchestrator.testing.trace import Violation
 from tests.worlds.faulty.bugs import TENSORS
 from tests.worlds.faulty.sender import FaultySender
+from tests.worlds.trace import Violation
 
 FREE_ROUNDS = 3
 JUDGED_ROUNDS = 5

@@ -26,10 +26,10 @@ from benchmarks.open.world import OpenRunWorld
 from orchestrator.open_run.admission.capacity import free_seats
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.testing.network import Quality
-from orchestrator.testing.steps.passes import PLACES
 from sharding.config import AveragingConfig
 from tests.worlds.faulty.values import Garbage, garbage
 from tests.worlds.steps.open_world import Member, OpenStepWorld
+from tests.worlds.steps.passes import PLACES
 from tests.worlds.steps.world import HEADER_BYTES
 
 SEED = 9

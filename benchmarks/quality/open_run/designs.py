@@ -23,7 +23,7 @@ PROJECTED_SHARE = 1 / 3
 SOAP = "soap"
 EXAMPLES = {PROJECTED: "learned_projection.py", SOAP: "soap.py"}
 """A training whose label begins with such a name uses that example, whose hash thus stays out of the stored names."""
-DESIGNS = {
+DESIGNS: dict[str, tuple[str, ...]] = {
     "ratio-4": ("codec.ratio=4",),
     "ratio-6": ("codec.ratio=6",),
     PROJECTED: ("codec.ratio=6",),

@@ -38,7 +38,6 @@ from checkpoint.sealing.keys import PrivateKey
 from checkpoint.states import joint_state_file
 from checkpoint.states.state_file import write_state
 from checkpoint.storage.store import Store
-from orchestrator.testing.runtime.world import base_spec
 from sharding.config import DENSE, AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.engine import engine as engines
 from sharding.engine import own_state, state_shares
@@ -49,6 +48,7 @@ from sharding.sections import Sections
 from tests.actors.shards.tensor_bytes import live_tensor_bytes
 from tests.sharding.support.custom_optimizers import custom_sections, registered
 from tests.sharding.support.ranks import end_rank
+from tests.worlds.runtime.numpy_model import base_spec
 
 MODEL = ModelConfig(vocab_size=67, hidden_size=32, num_layers=1, num_heads=8, num_kv_heads=4, intermediate_size=43)
 BLOCK_BYTES = 1000

@@ -27,10 +27,10 @@ from actors.shards.storage.state_saver import StateWritten
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Purpose
 from checkpoint.config import CheckpointConfig
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.world import base_spec
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.numpy_model import base_spec
 
 ShardClass: Any = ShardActor.__ray_metadata__.modified_class  # type: ignore[attr-defined]
 

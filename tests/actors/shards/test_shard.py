@@ -16,9 +16,9 @@ from actors.steps.core import effects, events
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.world import base_spec
 from sharding.plan.partition import partition
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.numpy_model import base_spec
 
 
 @pytest.fixture

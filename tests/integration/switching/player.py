@@ -23,7 +23,7 @@ from orchestrator.club.folder.stored_state import FINISHED
 from orchestrator.club.formats.versions import Version
 from orchestrator.club.switching.progress import RunNotes
 from orchestrator.club.versions.room import DATA
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from tests.integration.switching.returns import Returns
 from tests.integration.switching.story import LOST_LAB_WAIT_S, Story, Strike
 from tests.worlds.life.audit import why_closed

@@ -32,13 +32,13 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.shared_tokens import shared_data, shared_files
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.testing.trace import Trace
 from sharding.plan.lr_schedule import learning_rate
 from tessera.own_parts import prepared
 from tests.orchestrator.club.homes import write_chats
 from tests.orchestrator.club.test_life import notice
 from tests.releases.clubs import site_folder
 from tests.worlds.runtime.club import ClubWorld, club_spec
+from tests.worlds.trace import Trace
 
 pytestmark = [pytest.mark.connected, pytest.mark.slow]
 LAST = "t0000-c0000000040"

@@ -15,7 +15,7 @@ import pytest
 from actors.shards.shard import Shard
 from actors.steps.checks.verdict import differs
 from benchmarks.cheating import checked_run
-from orchestrator.testing.runtime import numpy_shards
+from orchestrator.testing import shards as simulated_shards
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
@@ -127,7 +127,7 @@ def test_eager_compiled_and_mocked_replicas_share_a_stage_with_equal_hashes_and_
     def shard(own, rank, engine):
         return Remote(ours, "shard", Shard) if isinstance(engine, Remote) else Shard(own, rank, engine)
 
-    monkeypatch.setattr(numpy_shards, "Shard", shard)
+    monkeypatch.setattr(simulated_shards, "Shard", shard)
     with ThreadPoolExecutor(1) as pool, ours:
         card = pool.submit(on_gpus, serve, theirs)
         card.add_done_callback(lambda _: theirs.close())

@@ -18,12 +18,12 @@ from benchmarks.testbed.hub import COMMIT
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.preparation.pretrained_start import fetch_weights, pinned, start_lines
-from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import partition
 from sharding.pretrained.hub import PretrainedError, model_file
 from sharding.pretrained.ranges import HubFile
 from tests.sharding.pretrained.models import model_config, save_model
+from tests.worlds.runtime.numpy_model import base_spec
 
 pytestmark = pytest.mark.slow
 LAYOUT = ["layout.stages=2", "layout.max_model_share=1"]

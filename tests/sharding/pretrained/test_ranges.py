@@ -16,7 +16,6 @@ from benchmarks.large.shapes import write_model
 from benchmarks.testbed.hub import COMMIT, NAME, serving
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.terminal.weight_bars import WeightBars
-from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.config import ModelConfig
 from sharding.plan.partition import partition, whole_stage
 from sharding.pretrained import retries
@@ -25,6 +24,7 @@ from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.hub import CONFIG, PretrainedError, model_file
 from sharding.pretrained.model_tensors import ModelTensors
 from sharding.pretrained.stage_tensors import StageBytes, stage_shapes
+from tests.worlds.runtime.numpy_model import base_spec
 
 MODEL = ModelConfig(vocab_size=256, num_layers=3, max_positions=64)
 MIDDLE = partition(MODEL, 3)[1]

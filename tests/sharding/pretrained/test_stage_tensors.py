@@ -13,12 +13,12 @@ import torch
 from actors.shards.stage_weights import StageWeights
 from actors.shards.storage.frozen_weights import KeptWeights, WeightChunks
 from actors.steps.core.effects import KeepWeights, StoreWeights
-from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.model.initial_values import InitialValues
 from sharding.model.stage import build_stage
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.stage_tensors import stage_files
 from tests.sharding.pretrained.models import model_config, save_model
+from tests.worlds.runtime.numpy_model import base_spec
 
 pytestmark = pytest.mark.slow
 

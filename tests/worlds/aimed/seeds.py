@@ -18,7 +18,7 @@ from typing import Any
 
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.world import Node
+from tests.worlds.nodes import Node
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.steps import seeds
 from tests.worlds.steps.world import StepWorld

@@ -22,12 +22,12 @@ from actors.steps.core import effects, events
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import Node
 from tests.worlds.lies import seeds as lies
+from tests.worlds.nodes import Node
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.steps.seeds import FAULTS_S, SETTLE_S, random_faults
 from tests.worlds.steps.world import StepWorld, few_for
+from tests.worlds.trace import Trace
 
 LAYOUTS = ((6,), (3, 3), (4, 4), (3, 3, 3), (5, 5), (4, 4, 4), (7, 7))
 PATIENCE_S = 600.0

@@ -16,11 +16,11 @@ from typing import Any
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
 from sharding.train_config import LostStagePolicy
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.steps.seeds import names_of, play, random_faults
 from tests.worlds.steps.world import StepWorld, few_for
+from tests.worlds.trace import Trace
 
 LAYOUTS = ((1, 1), (2, 1), (1, 3), (2, 2), (4, 1), (1, 1, 1), (2, 1, 2), (3, 3), (2, 2, 2))
 CHANGES_S = 40.0

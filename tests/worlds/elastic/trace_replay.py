@@ -17,8 +17,8 @@ from itertools import pairwise
 from actors.steps.core.shard_jobs import Job
 from actors.steps.pipeline.schedules import ONE_F_ONE_B
 from orchestrator.config.scenarios.trace import TraceLine
+from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality
-from orchestrator.testing.world import Condition
 from sharding.train_config import LostStagePolicy
 from tests.worlds.elastic.owner_watch import OwnerWatch
 from tests.worlds.steps.world import StepWorld

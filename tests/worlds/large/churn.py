@@ -20,16 +20,16 @@ from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig, StepSetup
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.home import Condition, Home
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import Condition, Node
 from sharding.config import AveragingConfig
+from tests.worlds.nodes import Node
 from tests.worlds.runtime import seeds as joint
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.steps import seeds as steps
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 LAYOUTS = ((10,), (5, 5), (7, 7), (4, 4, 4), (3, 9, 4))
 LARGE: dict[str, Any] = {"max_links": 7, "committee_size": 3}

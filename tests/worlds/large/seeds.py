@@ -18,7 +18,6 @@ from typing import Any
 from actors.steps.core import effects, events
 from actors.steps.forwarding.messages import Relayed, Spread
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
 from tests.worlds.aimed import seeds as aimed
 from tests.worlds.elastic import seeds as elastic
 from tests.worlds.large.churn import churn, joint_churn
@@ -27,6 +26,7 @@ from tests.worlds.lies.liar import Mutation
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.steps import seeds as steps
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 LAYOUTS = ((8,), (4, 4), (3, 3, 3), (7, 3), (6, 6), (4, 4, 4), (2, 9, 3), (5, 5, 5, 5))
 LARGE: dict[str, Any] = {"max_links": 7, "committee_size": 3, "few": 0}

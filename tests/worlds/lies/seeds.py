@@ -16,12 +16,12 @@ from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import Node
 from tests.worlds.lies.liar import DoubleVoter, RandomLiar, Tampering
+from tests.worlds.nodes import Node
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.steps.seeds import SETTLE_S, names_of, with_rounds
 from tests.worlds.steps.world import StepWorld, few_for
+from tests.worlds.trace import Trace
 
 LAYOUTS = ((7,), (3, 4), (2, 2, 3))
 """Seven participants, and without the liar at least one replica of each stage."""

@@ -18,12 +18,12 @@ from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.version_results import checkpoint_of
 from orchestrator.club.formats.versions import Version, version_of
 from orchestrator.telemetry.ledger.shares_config import SharesConfig
-from orchestrator.testing.trace import Trace, Violation
 from tests.worlds.life.exports import opened_hash
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import Player
 from tests.worlds.life.world import LifeWorld
 from tests.worlds.months.world import ModelLost
+from tests.worlds.trace import Trace, Violation
 
 
 def play(player: Player) -> None:

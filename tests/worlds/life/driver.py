@@ -21,7 +21,7 @@ from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.site_shares import held_before
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.life.program import Program
 

@@ -12,11 +12,11 @@ from orchestrator.artifacts.trustee.consent import PendingExport
 from orchestrator.artifacts.trustee.members import kept_here
 from orchestrator.club.folder.version_results import checkpoint_of
 from orchestrator.club.formats.versions import Version
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.trace import Trace
 from tests.worlds.life.machine import Machine
 from tests.worlds.life.rule_watch import RuleViolation
 from tests.worlds.life.world import LifeWorld
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.trace import Trace
 
 
 def opened_hash(world: LifeWorld, machine: Machine, version: Version, stage: int, keys: tuple[bytes, ...]) -> str:

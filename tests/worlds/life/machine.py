@@ -20,7 +20,7 @@ from orchestrator.club.log.head import stored_head
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.run.local.shared_home import Place
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from tests.worlds.life.program import Program
 
 CLUB = "club"

@@ -23,19 +23,18 @@ from actors.transport.tunnel.held_mail import HeldMail
 from checkpoint.format.names import CheckpointId
 from orchestrator.club.network.asking import OwnPortError
 from orchestrator.run.doctor.greeting import Greeter
-from orchestrator.testing.runtime.home import EPOCH, Home, SimulatedFaults, start
-from orchestrator.testing.runtime.invariants import RunInvariants
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.numpy_model import Reference, base_spec, reference
-from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import DOWN, Condition
+from orchestrator.testing.home import DOWN, EPOCH, Condition, Home, SimulatedFaults, start
 from sharding.plan.steering import Change
 from tests.worlds.life.machine import Machine
 from tests.worlds.life.program import Program
 from tests.worlds.months.disks import caller
 from tests.worlds.runtime.generating_shards import GeneratingNumpyShards
+from tests.worlds.runtime.invariants import RunInvariants
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.numpy_model import Reference, base_spec, reference
+from tests.worlds.runtime.numpy_shards import NumpyShardGroup
+from tests.worlds.runtime.world import RuntimeWorld
+from tests.worlds.trace import Trace
 
 COMPUTE_S = 0.5
 

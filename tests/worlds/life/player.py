@@ -27,7 +27,6 @@ from orchestrator.club.formats.versions import Phase, Version, VersionState
 from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.people.governance import RESTORED, Governance
 from orchestrator.club.people.leaving import leave_for_good
-from orchestrator.testing.trace import Trace
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.mishaps import Mishaps
 from tests.worlds.life.program import sleep
@@ -35,6 +34,7 @@ from tests.worlds.life.story import IN_TRAINING, Chapter, Fault, Life, Plan, fau
 from tests.worlds.life.world import LifeWorld
 from tests.worlds.months.world import ModelLost, Stalled
 from tests.worlds.runtime.generating_shards import inference_of
+from tests.worlds.trace import Trace
 
 NAMES = ("Olga", "Ada", "Bo", "Cy", "Di", "Ed", "Flo", "Gus", "Hal")
 TRAINED_STEPS = 6

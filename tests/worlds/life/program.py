@@ -9,7 +9,7 @@ from typing import Protocol
 
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.testing.kernel import Kernel
-from orchestrator.testing.runtime.process_loop import ProcessKilledError
+from orchestrator.testing.process_loop import ProcessKilledError
 
 SHORTEST_SLEEP_S = 1.0
 """Commands look at their files several times a second, which would only cost processor time here."""

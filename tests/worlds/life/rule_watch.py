@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.host_record import person_group
-from orchestrator.testing.trace import Trace, Violation
 from sharding.plan.layer_shares import LayerShares
 from tests.worlds.life.machine_world import MachineWorld
+from tests.worlds.trace import Trace, Violation
 
 
 class RuleViolation(Violation):

@@ -20,8 +20,7 @@ from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import Condition
+from orchestrator.testing.home import Condition
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.life.page_cache import PageCache
@@ -31,6 +30,7 @@ from tests.worlds.life.seams import simulated_commands
 from tests.worlds.life.system import SimulatedSystem, StartsAgain
 from tests.worlds.months.disks import failing_disks
 from tests.worlds.months.world import Convicted
+from tests.worlds.trace import Trace
 
 REPEAT_S = 5.0
 """A person types her command again this long after it has ended."""

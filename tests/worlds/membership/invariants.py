@@ -8,8 +8,9 @@ from actors.membership.membership import Membership
 from actors.membership.state.events import Changed
 from actors.membership.state.profile import MembershipProfile
 from actors.membership.state.statements import MemberState
-from orchestrator.testing.trace import Violation
-from orchestrator.testing.world import Condition, Node
+from orchestrator.testing.home import Condition
+from tests.worlds.nodes import Node
+from tests.worlds.trace import Violation
 
 
 class MeshInvariants:

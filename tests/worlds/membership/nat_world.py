@@ -16,8 +16,9 @@ from actors.transport.connections.profile import LinkProfile
 from actors.transport.overlay.kept_links import KeptLinks, overlay_of
 from actors.transport.overlay.rings import MAX_RING_HOPS, relays_of_a_home
 from actors.transport.overlay.routes import Hop, Overlay
-from orchestrator.testing.world import DOWN, Node
+from orchestrator.testing.home import DOWN
 from tests.worlds.membership.world import MembershipWorld, size_of
+from tests.worlds.nodes import Node
 
 CONNECT_S = 1.0
 """Until the link to a new relay is up."""

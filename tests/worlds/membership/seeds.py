@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Sequence
 from actors.membership.state.profile import MEMBERSHIP_PROFILES, MembershipProfile
 from orchestrator.testing.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
 from tests.worlds import seeds as seeds_of
 from tests.worlds.membership.invariants import settle_bound
 from tests.worlds.membership.world import MembershipWorld
+from tests.worlds.trace import Trace
 
 KINDS = ("kill", "kill-machine", "kill-midway", "freeze", "partition", "one-way", "loss", "slow", "leave")
 FAULTS_S = 25.0

@@ -37,11 +37,12 @@ from actors.membership.state.profile import MembershipProfile
 from actors.membership.state.statements import LocalMember, MemberState, Statement, StatementSigner
 from actors.run_events.base import RunEvent
 from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.home import DOWN, Condition
 from orchestrator.testing.network import Quality
 from orchestrator.testing.stub_crypto import StubCrypto, credential_of
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import DOWN, Condition, Node, World
 from tests.worlds.membership.invariants import MeshInvariants
+from tests.worlds.nodes import Node, World
+from tests.worlds.trace import Trace
 
 PACKET = 14 + 52 + 22 + 4
 """Bytes around a message: Ethernet (as loopback counts it), TCP/IP, TLS, and the length prefix."""

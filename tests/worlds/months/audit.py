@@ -25,11 +25,11 @@ from orchestrator.club.folder.missed_records import MissedDecisions, SharedTalli
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
 from orchestrator.telemetry.ledger.shares_config import SharesConfig
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.trace import Trace
+from orchestrator.testing.home import Home
 from tests.worlds.months.clients import records_folder
 from tests.worlds.months.world import ModelLost, MonthsWorld
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.trace import Trace
 
 
 def audit(world: MonthsWorld) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from actors.inference.serving.events import Answered, Refused, Requested
 from actors.inference.serving.requests import Request, Update
 from orchestrator.telemetry.ledger.serving_file import RunIdentity, add_tallies
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from tests.worlds.runtime.club import ClubWorld
 from tests.worlds.runtime.generating_shards import inference_of
 

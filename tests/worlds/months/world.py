@@ -22,18 +22,18 @@ from checkpoint.sealing.charter import machine_code
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.frozen_model import write_frozen
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.world import SHM
+from orchestrator.testing.home import Home
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.testing.trace import Trace, Violation
+from orchestrator.testing.world import SHM
 from sharding.plan.layer_shares import LayerShares
 from tests.worlds.months.clients import Clients
 from tests.worlds.months.disks import failing_disks
 from tests.worlds.months.sealing import repeatable_sealing
 from tests.worlds.months.story import LAST_STEP, Feature, Incident, Story, Trouble
 from tests.worlds.runtime.club import ClubWorld
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.frozen_model import write_frozen
+from tests.worlds.trace import Trace, Violation
 
 COMPUTE_S = 0.5
 SPEEDUP = 40.0

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 
 from actors.steps.core import effects
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.trace import Trace
+from orchestrator.testing.home import Home
 from tests.worlds.runtime.club import ClubWorld, club_spec
 from tests.worlds.seeds import TOTAL, parser, run_seeds
+from tests.worlds.trace import Trace
 
 LAYOUTS = ((1, 1), (2, 2), (2, 2, 2, 2))
 WAYS = ("shutdown", "power cut", "sleep")

@@ -32,12 +32,12 @@ from orchestrator.config.loading import config_hash
 from orchestrator.config.validation import validated
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.founding import genesis_of
-from orchestrator.testing.runtime.home import EPOCH, Home
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.home import EPOCH, Home
 from orchestrator.testing.stub_crypto import StubCrypto
 from tests.worlds.runtime.founding import HOST_ADDRESS, config_of, found
 from tests.worlds.runtime.generating_shards import GeneratingNumpyShards
+from tests.worlds.runtime.numpy_model import base_spec
+from tests.worlds.runtime.world import RuntimeWorld
 
 ANSWER_S = 2.0
 """The time between two looks of a trustee while somebody loads a checkpoint."""

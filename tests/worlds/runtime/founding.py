@@ -32,7 +32,7 @@ from orchestrator.club.versions.starts import Gathering
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.planning.offers import Offer, Shortfall
-from orchestrator.testing.runtime.home import EPOCH, Home
+from orchestrator.testing.home import EPOCH, Home
 
 HOST_ADDRESS = "memory:1"
 

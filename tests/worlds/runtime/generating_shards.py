@@ -10,10 +10,10 @@ from actors.inference.inference import Inference
 from actors.inference.shard_calls import Generate, KeepCopies, LoadPublished, load_published
 from actors.participant.runtime import ParticipantRuntime
 from actors.shards.extension import ShardCall
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.numpy_model import Values, forward
-from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
 from sharding.generation.batch import NO_TOKEN, Batch, BatchResult, Computed, common_prefix
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.numpy_model import Values, forward
+from tests.worlds.runtime.numpy_shards import NumpyShardGroup
 
 
 def inference_of(runtime: ParticipantRuntime | None) -> Inference | None:

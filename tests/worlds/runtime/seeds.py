@@ -16,13 +16,13 @@ from functools import cache, partial
 
 from orchestrator.testing.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.numpy_model import CountingTokens, Reference, base_spec, reference
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.trace import Trace
 from sharding.config import AveragingConfig
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.numpy_model import CountingTokens, Reference, base_spec, reference
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.seeds import TOTAL, parser, run_seeds
 from tests.worlds.steps.seeds import names_of, random_glitches
+from tests.worlds.trace import Trace
 
 LAYOUTS = ((1, 1), (3,), (2, 2), (2, 2), (1, 1, 1), (3, 3), (3, 3), (2, 2, 2))
 FAULTS_S = 40.0

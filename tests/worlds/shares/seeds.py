@@ -23,8 +23,8 @@ from actors.steps.state_transfer.messages import (
     WeightsRequest,
 )
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.world import Node
 from sharding.plan.layer_shares import LayerShares
+from tests.worlds.nodes import Node
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.shares.observer import ShareObserver
 from tests.worlds.shares.world import Certificate, ShareWorld, Training

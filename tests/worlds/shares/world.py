@@ -22,13 +22,13 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.storage.holding_marks import from_marks, marks_of
 from orchestrator.artifacts.trustee.rules import granted_layers
-from orchestrator.testing.steps.stores import CheckpointId
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import Node
 from sharding.plan.layer_shares import LayerShares
 from sharding.train_config import LostStagePolicy
+from tests.worlds.nodes import Node
 from tests.worlds.shares.observer import ShareObserver
+from tests.worlds.steps.stores import CheckpointId
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 GIVES = {GradientSlice: "an average", StateChunk: "a state"}
 ASK_AGAIN_S = 3.0

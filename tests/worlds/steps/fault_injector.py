@@ -13,9 +13,10 @@ from actors.steps.core import events
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from orchestrator.testing.faults import Place, ScheduledFaults, WorldFault
+from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality
-from orchestrator.testing.steps.invariants import Invariants
-from orchestrator.testing.world import Condition, Node, World
+from tests.worlds.nodes import Node, World
+from tests.worlds.steps.invariants import Invariants
 from tests.worlds.steps.peer_oracle import PeerOracle
 from tests.worlds.steps.shards import Shards
 

@@ -19,13 +19,13 @@ from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
 from sharding.config import AveragingConfig
 from sharding.train_config import LostStagePolicy, ScheduleName
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.steps.open_world import Member, OpenStepWorld
 from tests.worlds.steps.seeds import play, random_faults, random_glitches
 from tests.worlds.steps.world import few_for
+from tests.worlds.trace import Trace
 
 FAULTS_S = 30.0
 

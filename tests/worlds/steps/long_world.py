@@ -31,7 +31,8 @@ from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
 from actors.transport.wire.errors import WireError
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.testing.world import DOWN, Node
+from orchestrator.testing.home import DOWN
+from tests.worlds.nodes import Node
 from tests.worlds.steps.world import StepWorld
 
 REPLICAS = 6

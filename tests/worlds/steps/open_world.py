@@ -13,8 +13,9 @@ from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.world import Condition, Node
+from orchestrator.testing.home import Condition
 from sharding.config import AveragingConfig, LayoutConfig
+from tests.worlds.nodes import Node
 from tests.worlds.steps.world import StepWorld
 
 Member = Node[StepProtocol]

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 from actors.steps.core import events
 from actors.steps.protocol import StepProtocol
-from orchestrator.testing.world import DOWN, Condition, Node, World
+from orchestrator.testing.home import DOWN, Condition
+from tests.worlds.nodes import Node, World
 
 REPEATS = 0.2
 """Share of the peers that a participant hears of again after a commit."""

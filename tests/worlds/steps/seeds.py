@@ -23,12 +23,12 @@ from actors.steps.core.setup import ConsensusConfig
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
 from sharding.config import AveragingConfig
 from sharding.train_config import LostStagePolicy, ScheduleName
 from tests.worlds.seeds import TOTAL, parser, run_seeds
 from tests.worlds.steps.shards import MAX_BUILD_S
 from tests.worlds.steps.world import StepWorld, few_for
+from tests.worlds.trace import Trace
 
 LAYOUTS = (
     *((1,), (3,), (5,), (1, 1, 1), (1, 2), (2, 1), (1, 2, 1), (2, 2), (2, 2), (3, 3), (3, 3)),

@@ -14,10 +14,11 @@ from actors.steps.core.arrays import KeptGradient, digest
 from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Payload, Purpose
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
-from orchestrator.testing.steps.exact_model import LENGTH, NOISE, Engine, parameter_hash
-from orchestrator.testing.steps.invariants import Invariants
-from orchestrator.testing.steps.stores import Disks
-from orchestrator.testing.world import DOWN, Condition, Node, World
+from orchestrator.testing.home import DOWN, Condition
+from tests.worlds.nodes import Node, World
+from tests.worlds.steps.exact_model import LENGTH, NOISE, Engine, parameter_hash
+from tests.worlds.steps.invariants import Invariants
+from tests.worlds.steps.stores import Disks
 
 MAX_BUILD_S = 2.0
 """Building a stage takes up to this long."""

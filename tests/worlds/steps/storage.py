@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from actors.steps.core import effects, events
 from actors.steps.protocol import StepProtocol
-from orchestrator.testing.steps.exact_model import Engine, Vector, parameter_hash
-from orchestrator.testing.steps.invariants import Invariants
-from orchestrator.testing.steps.stores import CheckpointStore, Disks, SnapshotKey
-from orchestrator.testing.world import Node, World
+from tests.worlds.nodes import Node, World
+from tests.worlds.steps.exact_model import Engine, Vector, parameter_hash
+from tests.worlds.steps.invariants import Invariants
 from tests.worlds.steps.shards import Shards
+from tests.worlds.steps.stores import CheckpointStore, Disks, SnapshotKey
 
 CheckpointEffect = (
     effects.SavePart

@@ -25,19 +25,20 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.schema.message import Channel, Message
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.home import DOWN
 from orchestrator.testing.network import Quality
-from orchestrator.testing.steps.exact_model import LAYOUT
-from orchestrator.testing.steps.invariants import Invariants, why_unrecoverable
-from orchestrator.testing.steps.passes import tokens_of
-from orchestrator.testing.steps.stores import CheckpointStore, Disks
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.testing.trace import Trace
-from orchestrator.testing.world import DOWN, Node, World
 from sharding.config import LayoutConfig
+from tests.worlds.nodes import Node, World
+from tests.worlds.steps.exact_model import LAYOUT
 from tests.worlds.steps.fault_injector import FaultInjector, ScheduleInjector
+from tests.worlds.steps.invariants import Invariants, why_unrecoverable
+from tests.worlds.steps.passes import tokens_of
 from tests.worlds.steps.peer_oracle import PeerOracle
 from tests.worlds.steps.shards import Shards
 from tests.worlds.steps.storage import Storage
+from tests.worlds.steps.stores import CheckpointStore, Disks
+from tests.worlds.trace import Trace
 
 REPAIRS = ("reset", "rerouted", "excluded", "averaging", "damaged", "refused", "leader", "resigned", "slow")
 """Kinds of events that say that something was repeated or refused."""

@@ -18,7 +18,7 @@ from actors.steps.rounds.flowing.own_link import PATIENCE_TIMEOUTS
 from actors.steps.rounds.shared.led_slot import PauseReason
 from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, TransferKind
 from checkpoint.format.holdings import Holdings
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from tests.worlds.strangers.forgeries import FORGED_LOSS, FORGED_REASON
 from tests.worlds.strangers.world import OpenWorld
 

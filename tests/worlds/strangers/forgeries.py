@@ -10,7 +10,7 @@ from actors.steps.averaging.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import LeftOut, MicrobatchDone, PassLog
 from actors.steps.protocol import StepProtocol
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from tests.worlds.strangers.sybil import Messages
 from tests.worlds.strangers.world import OpenWorld
 

@@ -10,11 +10,11 @@ import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.steps.core.setup import StepSetup
-from orchestrator.testing.runtime.numpy_engine import Array, NumpyEngine
-from orchestrator.testing.runtime.numpy_model import parameter_shapes
 from sharding.codecs.gradient_layout import GradientLayout
 from sharding.config import CodecConfig
 from sharding.plan.partition import StageSpec, partition
+from tests.worlds.runtime.numpy_engine import Array, NumpyEngine
+from tests.worlds.runtime.numpy_model import parameter_shapes
 
 SUMS = 3
 UNNOTICED = 2.0**-80

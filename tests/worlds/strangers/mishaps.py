@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from actors.interface.fault_schedule import Lie
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from tests.worlds.faulty.bugs import TENSORS, Bug, all_bugs
 from tests.worlds.faulty.sender import FaultySender
+from tests.worlds.runtime.faults import begin
 from tests.worlds.strangers.world import OpenWorld
 
 Mishap = Callable[[OpenWorld, Home, random.Random], None]

@@ -24,13 +24,13 @@ from actors.interface.spec import ParticipantSpec
 from actors.steps.core.setup import ConsensusConfig
 from checkpoint.config import CheckpointConfig
 from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.home import Home
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.faults import begin
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_model import base_spec
-from orchestrator.testing.runtime.world import SHM
+from orchestrator.testing.world import SHM
 from sharding.config import AveragingConfig
 from tests.worlds.faulty.sender import FaultySender
+from tests.worlds.runtime.faults import begin
+from tests.worlds.runtime.numpy_model import base_spec
 from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.strangers.audit import OpenAudit
 from tests.worlds.strangers.forgeries import FORGERIES, forge

@@ -17,7 +17,7 @@ from actors.steps.consensus.messages import Accept, Accepted, Prepare
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.messages import StoreAccess
 from actors.steps.state_transfer.messages import StateRequest
-from orchestrator.testing.runtime.home import Home
+from orchestrator.testing.home import Home
 from tests.worlds.strangers.world import OpenWorld
 
 STALL_S = 400.0

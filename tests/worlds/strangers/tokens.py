@@ -9,8 +9,8 @@ import numpy.typing as npt
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSource
-from orchestrator.testing.runtime.numpy_model import CountingTokens
 from sharding.plan.steering import Steering
+from tests.worlds.runtime.numpy_model import CountingTokens
 
 
 class NumberedTokens(CountingTokens):

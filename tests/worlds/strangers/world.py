@@ -19,16 +19,16 @@ from actors.steps.consensus.membership_messages import RemoveVoters, removal_tex
 from actors.steps.consensus.messages import Accepted
 from actors.steps.core import effects
 from actors.steps.core.steering_rules import owners_changes
+from orchestrator.testing.home import Home
 from orchestrator.testing.network import Quality, Site
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_engine import Array
-from orchestrator.testing.runtime.numpy_model import Reference, reference
-from orchestrator.testing.runtime.world import RuntimeWorld
 from orchestrator.testing.stub_crypto import StubCrypto
-from orchestrator.testing.trace import Trace
 from sharding.plan.steering import Change
+from tests.worlds.runtime.numpy_engine import Array
+from tests.worlds.runtime.numpy_model import Reference, reference
+from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.strangers.learning import LearningEngine, with_sums
 from tests.worlds.strangers.tokens import OpenNumberedTokens
+from tests.worlds.trace import Trace
 
 ORDER_AGAIN_S = 2.0
 OWNER_LOOKS_S = 120.0

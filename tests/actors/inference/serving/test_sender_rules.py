@@ -24,9 +24,9 @@ from actors.interface.serve_config import ServeConfig
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.steps.core.events import Received
 from actors.transport.wire.values import TensorSpec
-from orchestrator.testing.runtime.numpy_model import base_spec
 from sharding.sampling.rule import SamplingRule
 from tests.actors.inference.serving.world import VOCAB, World, expected
+from tests.worlds.runtime.numpy_model import base_spec
 
 ROUTE = ("s0r0", "s1r0", "s2r0")
 OPEN = OpenRoute(7, ROUTE, 0, "", 3, False, 5, (), SamplingRule(), 1)

@@ -16,12 +16,12 @@ from actors.membership.state.statements import MAX_NUMBER, Evidence, FailureStat
 from actors.membership.statement_handler import MAX_UNPROVEN
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace, Violation
-from orchestrator.testing.world import Node
 from tests.effort import some_seeds
 from tests.worlds.membership.invariants import settle_bound
 from tests.worlds.membership.seeds import MAX_MESSAGES_PER_S
 from tests.worlds.membership.world import MembershipWorld
+from tests.worlds.nodes import Node
+from tests.worlds.trace import Trace, Violation
 
 MEMBERS = 5
 ATTACK_S = 40.0

@@ -8,10 +8,10 @@ from actors.membership.state.events import Join, Leave
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.membership.state.statements import MemberState
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
 from tests.worlds.membership.invariants import settle_bound
 from tests.worlds.membership.world import MembershipWorld
+from tests.worlds.trace import Trace
 
 LAN = MEMBERSHIP_PROFILES["lan"]
 

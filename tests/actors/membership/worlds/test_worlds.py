@@ -14,10 +14,10 @@ from actors.membership.failure_detector import FailureDetector
 from actors.membership.local_record import LocalRecord
 from actors.membership.rejoin import Rejoin
 from actors.membership.state.suspicion import Suspicion
-from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
 from tests.worlds.membership import seeds
 from tests.worlds.membership.seeds import KINDS
+from tests.worlds.trace import Violation
 
 WORLDS = by_effort(quick=100, usual=100, long=2000)
 

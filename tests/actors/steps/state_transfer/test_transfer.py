@@ -13,10 +13,10 @@ from actors.steps.state_transfer.chunk_fetch import WINDOW, AverageFetch
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import StateChunk, StateOffer, StateRequest, TransferKind
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.trace import Trace
 from tests.actors.steps.support.parts import hash_of_average
 from tests.effort import some_seeds
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 
 def vector(length: int = 23, smallest: int = 2) -> tuple[Any, Chunking, StateOffer]:

@@ -13,13 +13,14 @@ from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Violation
-from orchestrator.testing.world import Condition, Node
 from sharding.config import AveragingConfig
 from tests.actors.steps.traces.wording import Wording, listed
+from tests.worlds.nodes import Node
 from tests.worlds.steps.open_world import OpenStepWorld
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Violation
 
 NAMES = {
     **{"s0r0": "Ada", "s0r1": "Alan", "s0r2": "Amy", "s1r0": "Bob", "s1r1": "Bea", "s1r2": "Bruno"},

@@ -13,8 +13,8 @@ from actors.steps.pipeline.messages import Forward
 from actors.steps.state_transfer.messages import StateRequest
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 
 class Story:

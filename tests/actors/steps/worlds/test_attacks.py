@@ -21,8 +21,8 @@ from actors.steps.durability.messages import CheckpointAnnounced
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate
 from actors.steps.state_transfer.messages import StateMismatch
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.trace import Trace
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 LIAR, NO_CORPUS = "s1r0", "s2r0"
 NOTHING = object()

@@ -20,14 +20,13 @@ from actors.steps.core.effects import Send
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.rounds.stage_worker import StageWorker
-from orchestrator.testing.steps import exact_model
-from orchestrator.testing.trace import Trace
 from sharding.config import AveragingConfig
 from tests.effort import by_effort
-from tests.worlds.steps import seeds
+from tests.worlds.steps import exact_model, seeds
 from tests.worlds.steps.seeds import SETTLE_S, local_steps, names_of
 from tests.worlds.steps.shards import MAX_BUILD_S
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 pytestmark = pytest.mark.slow
 

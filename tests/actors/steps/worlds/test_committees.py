@@ -20,11 +20,11 @@ from orchestrator.artifacts.verification.proven_run import DecisionChain
 from orchestrator.cli.remove_voters import lost_voters
 from orchestrator.telemetry.terminal.mesh_map import vote_lines
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
 from tests.worlds.committee import seeds as committee_seeds
 from tests.worlds.committee.seeds import CommitteeWorld
 from tests.worlds.seeds import many
+from tests.worlds.trace import Violation
 
 SEEDS = by_effort(quick=5, usual=5, long=500)
 

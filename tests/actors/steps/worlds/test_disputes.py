@@ -13,11 +13,11 @@ from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.core.arrays import digest
 from actors.steps.core.effects import ApplyUpdate, Notify, Send
-from orchestrator.testing.steps.exact_model import NOISE
-from orchestrator.testing.trace import Trace
 from sharding.train_config import LostStagePolicy
+from tests.worlds.steps.exact_model import NOISE
 from tests.worlds.steps.seeds import SETTLE_S
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 REPORTS: dict[str, dict[str, Any]] = {
     "hash": {"average_hash": "0" * 32},

@@ -19,13 +19,14 @@ from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.view_change import rebalance, view_change
 from actors.steps.view_change.rebalance import best_move
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.steps.exact_model import NOISE, parameter_hash
-from orchestrator.testing.trace import Trace, Violation
-from orchestrator.testing.world import Condition, Node
+from orchestrator.testing.home import Condition
 from tests.effort import by_effort
 from tests.worlds.elastic import seeds as elastic_seeds
+from tests.worlds.nodes import Node
 from tests.worlds.seeds import many
+from tests.worlds.steps.exact_model import NOISE, parameter_hash
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace, Violation
 
 WORKERS = MemberReports.workers
 SEEDS = by_effort(quick=8, usual=8, long=400)

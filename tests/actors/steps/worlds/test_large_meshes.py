@@ -15,10 +15,10 @@ from actors.steps.forwarding.paths import Paths
 from actors.steps.forwarding.tree import tag_of
 from actors.steps.rounds.shared.cut_orders import routes_of
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
-from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
 from tests.worlds.committee.seeds import CommitteeWorld
 from tests.worlds.large import seeds as large
+from tests.worlds.trace import Violation
 
 
 def large_world(layout=(6, 6), meddle=None, **changes) -> CommitteeWorld:

@@ -16,7 +16,7 @@ from actors.steps.core import arrays, effects, events
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import StateOffer, TransferKind
 from orchestrator.testing.network import Quality
-from orchestrator.testing.steps.exact_model import LENGTH
+from tests.worlds.steps.exact_model import LENGTH
 from tests.worlds.steps.world import StepWorld
 
 CHUNK_BYTES, CHUNKS = 4 * arrays.CHUNK, 2_000_000_000 // arrays.CHUNK + 1

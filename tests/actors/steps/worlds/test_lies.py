@@ -17,13 +17,13 @@ from actors.steps.core.effects import Send
 from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
 from actors.steps.pipeline.messages import Forward
-from orchestrator.testing.trace import Trace
 from tests.effort import by_effort
 from tests.worlds.lies import seeds
 from tests.worlds.lies.liar import Tampering
 from tests.worlds.seeds import many
 from tests.worlds.steps.seeds import SETTLE_S
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 SEEDS = by_effort(quick=20, usual=25, long=300)
 

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from orchestrator.testing.trace import Trace
 from tests.effort import some_seeds
 from tests.worlds.steps.seeds import names_of
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 LAYOUTS = [(1, 2), (2, 1), (2, 2), (1, 2, 1), (2, 2, 2), (3, 3), (1, 3, 1), (2, 3)]
 Links = set[frozenset[str]]

@@ -15,11 +15,11 @@ from actors.steps.consensus.timeline import plausible_rollbacks, rollback_error,
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.trace import Trace, Violation
 from sharding.train_config import LostStagePolicy
 from tests.effort import some_seeds
 from tests.worlds.steps import seeds as step_seeds
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace, Violation
 
 
 def dies(world: StepWorld, stage: int, seconds: float) -> None:

@@ -10,10 +10,10 @@ import pytest
 from actors.steps.averaging import formats
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.core.effects import Send
-from orchestrator.testing.steps.exact_model import LAYOUT
 from sharding.config import AveragingConfig
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes
 from tests.worlds.steps import shards
+from tests.worlds.steps.exact_model import LAYOUT
 from tests.worlds.steps.world import StepWorld
 
 pytestmark = pytest.mark.slow

@@ -11,10 +11,10 @@ from actors.steps.core import effects
 from actors.steps.durability.checkpoint_progress import CheckpointProgress
 from actors.steps.durability.part_writing import PartWriting
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.trace import Trace, Violation
 from sharding.train_config import LostStagePolicy
 from tests.effort import by_effort, some_seeds
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace, Violation
 
 
 def world(seed: int, layout: list[int], **changes: Any) -> StepWorld:

@@ -12,7 +12,6 @@ import pytest
 
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace
 from tests.actors.steps.worlds.stories import (
     CutBeforeDecision,
     ForgetfulDonor,
@@ -23,6 +22,7 @@ from tests.actors.steps.worlds.stories import (
 )
 from tests.effort import by_effort, some_seeds
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 SEEDS = some_seeds(8)
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from actors.interface.fault_schedule import WRONG_WORK, Lie, parse_all
-from orchestrator.testing.trace import Trace
 from tests.worlds.steps.seeds import SETTLE_S, names_of
 from tests.worlds.steps.shards import MAX_BUILD_S
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace
 
 LAYOUT = (3, 3)
 NOTICED = {

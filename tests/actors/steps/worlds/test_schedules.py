@@ -11,10 +11,10 @@ from actors.interface.fault_schedule import StepPhase, parse_all
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.core import events
 from orchestrator.testing.faults import WorldFault
-from orchestrator.testing.trace import Trace, Violation
 from tests.effort import by_effort
 from tests.worlds.steps.seeds import scheduled
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace, Violation
 
 PLACES = [(f"s{stage}r{number}", stage, number) for stage in range(2) for number in range(3)]
 PHASES = [phase for phase in StepPhase if phase is not StepPhase.BEGIN]

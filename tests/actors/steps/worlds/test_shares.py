@@ -8,11 +8,11 @@ import pytest
 
 from actors.steps.consensus.decision import Decision
 from actors.steps.durability.holding_record import HoldingRecord
-from orchestrator.testing.trace import Violation
 from tests.effort import by_effort
 from tests.worlds.seeds import many
 from tests.worlds.shares.seeds import one
 from tests.worlds.shares.world import Training
+from tests.worlds.trace import Violation
 
 REACHED = (
     *("a move", "a rollback", "a commit after a resume", "a resume on another layout"),

@@ -14,8 +14,8 @@ from actors.steps.core import effects, events
 from actors.steps.member import roster_transfer, thin_messages
 from actors.steps.state_transfer import download, provider
 from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, StateRequest, TransferKind
-from orchestrator.testing.trace import Violation
 from tests.worlds.committee.seeds import CommitteeWorld
+from tests.worlds.trace import Violation
 
 REGISTRY = build_registry()
 

@@ -22,7 +22,6 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.rounds.exact.planner import Planner
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
-from orchestrator.testing.trace import Trace, Violation
 from sharding.train_config import ScheduleName
 from tests.actors.steps.worlds.repairs import out_of_range
 from tests.actors.steps.worlds.stories import OnlyTheLeaderKnows, Story, Stray
@@ -31,6 +30,7 @@ from tests.worlds.aimed import seeds as aimed_seeds
 from tests.worlds.seeds import many
 from tests.worlds.steps import seeds as step_seeds
 from tests.worlds.steps.world import StepWorld
+from tests.worlds.trace import Trace, Violation
 
 SEEDS = by_effort(quick=36, usual=36, long=3000)
 LAYOUTS = [[1], [3], [1, 1], [2, 1, 2], [2, 2, 2, 2], [1, 3, 1]]

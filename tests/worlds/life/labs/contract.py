@@ -11,8 +11,7 @@ from actors.steps.consensus.timeline import timeline_of
 from actors.steps.core import effects
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from orchestrator.club.folder.stored_state import FINISHED, is_unconfirmed
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.trace import Trace
+from orchestrator.testing.home import Home
 from sharding.plan.steering import has_gone_back
 from tests.worlds.life.labs.jobs import Job, JobState
 from tests.worlds.life.labs.steering import SettingChange
@@ -21,6 +20,7 @@ from tests.worlds.life.machine import Machine
 from tests.worlds.life.rule_watch import RuleViolation
 from tests.worlds.life.world import LifeWorld
 from tests.worlds.months.world import Stalled
+from tests.worlds.trace import Trace
 
 NOTICE_S = 30.0
 """The time that a job has to notice that a node is gone, beside its idle limit."""

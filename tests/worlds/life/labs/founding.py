@@ -19,13 +19,13 @@ from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.joining.ticket_file import read_tickets
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.testing.trace import Trace
 from tests.worlds.life.labs.login_node import Result, on_login_node
 from tests.worlds.life.labs.story import COMMON_START_S, IDLE_LIMIT_S, SNAPSHOT_INTERVAL, Lab, LabsStory
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import DAY_S
 from tests.worlds.life.rule_watch import RuleViolation
 from tests.worlds.life.world import LifeWorld
+from tests.worlds.trace import Trace
 
 RELAY = "relay:7470"
 TINY = (

@@ -14,7 +14,6 @@ from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.kept import wish_for
 from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.formats.versions import Version
-from orchestrator.testing.trace import Trace
 from tests.worlds.life.audit import why_closed
 from tests.worlds.life.labs.contract import Contract
 from tests.worlds.life.labs.founding import RELAY, Founding
@@ -35,6 +34,7 @@ from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.world import LifeWorld
 from tests.worlds.months.world import ModelLost, Stalled
 from tests.worlds.strangers.tokens import OpenNumberedTokens
+from tests.worlds.trace import Trace
 
 POLL_S = 1.0
 CHECK_S = 5.0

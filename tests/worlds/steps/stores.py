@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 
 from actors.steps.consensus.acceptor_state import AcceptorState
 from checkpoint.states.snapshot_folder import MAX_SNAPSHOTS
-from orchestrator.testing.steps.exact_model import Vector
-from orchestrator.testing.trace import Violation
+from tests.worlds.steps.exact_model import Vector
+from tests.worlds.trace import Violation
 
 SnapshotKey = tuple[int, int, int]
 """Stage, timeline and commit."""

@@ -18,8 +18,8 @@ import numpy.typing as npt
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.timeline import Returns, timeline_of
-from orchestrator.testing.steps.passes import Passes
 from sharding.codecs.gradient_layout import GradientLayout
+from tests.worlds.steps.passes import Passes
 
 LENGTH = 7
 NOISE = 0

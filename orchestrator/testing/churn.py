@@ -11,8 +11,8 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.config.scenarios.churn import SPARE, ChurnAction, ChurnEvent
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.specs import churn_schedule, participant_spec
-from orchestrator.testing.mesh.links import connect
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.links import connect
+from orchestrator.testing.world import VirtualWorld
 
 
 class WorldChurn:
@@ -24,7 +24,7 @@ class WorldChurn:
         report: called with each event for the user.
     """
 
-    def __init__(self, world: RuntimeWorld, config: RunConfig, report: Callable[[RunEvent], None]) -> None:
+    def __init__(self, world: VirtualWorld, config: RunConfig, report: Callable[[RunEvent], None]) -> None:
         self._world = world
         self._config = config
         self._report = report

@@ -1,4 +1,4 @@
-"""The shards of a simulated participant: the small NumPy model, with computing times in virtual time."""
+"""The shards of a simulated participant: an engine in this process, whose operations take virtual time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.slices import TensorSlice, part_of
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_in_steps
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
 
 T = TypeVar("T")
 Array = npt.NDArray[Any]
@@ -43,7 +42,7 @@ UPDATES = (effects.ApplyUpdate, effects.LoadState, effects.LoadSnapshot, effects
 """Operations after which the engine may hold other parameters."""
 
 
-class NumpyShardGroup:
+class SimulatedShards:
     """Implements `ShardGroup` with one device, whose operations are those of the product's `Shard`.
 
     Args:
@@ -51,9 +50,7 @@ class NumpyShardGroup:
         on_lost: called with a sentence when the device died.
         rng: of the world.
         compute_s: time for a microbatch, forward and backward.
-        holds: called with the engine whenever its parameters have changed.
-        exports: called with the engine whenever it has exported.
-        engine: makes another engine than the NumPy model's, from the spec and a seed.
+        engine: makes the engine from the spec and a seed.
         on_error: called with what the engine raises, before the participant learns of it.
     """
 
@@ -63,18 +60,14 @@ class NumpyShardGroup:
         on_lost: Callable[[str], None],
         rng: random.Random,
         compute_s: float,
-        holds: Callable[[NumpyEngine], None] = lambda engine: None,
-        exports: Callable[[NumpyEngine], None] = lambda engine: None,
-        engine: Callable[[ParticipantSpec, int], Any] | None = None,
-        on_error: Callable[[BaseException], None] = lambda error: None,
+        engine: Callable[[ParticipantSpec, int], Any],
+        on_error: Callable[[BaseException], None],
     ) -> None:
         self._on_error = on_error
         self._spec = spec
         self._on_lost = on_lost
         self._rng = rng
         self._compute_s = compute_s
-        self._holds = holds
-        self._exports = exports
         self._loop = asyncio.get_running_loop()
         self._free_at = self._paused_until = 0.0
         self._waiting: dict[asyncio.Future[Any], None] = {}  # ordered, so that a seed replays
@@ -83,7 +76,7 @@ class NumpyShardGroup:
         self._slow_until = 0.0
         self._times = ShardTimes()
         try:
-            self.engine: NumpyEngine = (engine or NumpyEngine)(spec, rng.getrandbits(32))
+            self.engine = engine(spec, rng.getrandbits(32))
         except BaseException as error:
             on_error(error)
             raise
@@ -202,12 +195,7 @@ class NumpyShardGroup:
         return self._loop.create_task(self._write(operation, executed)) if beside else executed
 
     def _execute(self, operation: Operation) -> Answer:
-        answer = self._shard.execute(operation)
-        if isinstance(answer, events.Applied | events.StateLoaded | events.StateRestored):
-            self._holds(self.engine)
-        elif isinstance(answer, events.GradientExported):
-            self._exports(self.engine)
-        return answer
+        return self._shard.execute(operation)
 
     async def _write(self, operation: Operation, executed: Awaitable[Answer]) -> Answer:
         await executed

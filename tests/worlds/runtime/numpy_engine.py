@@ -13,8 +13,10 @@ import numpy.typing as npt
 
 from actors.interface.spec import ParticipantSpec
 from checkpoint.format.slices import TensorSlice
-from orchestrator.testing.runtime.frozen_model import frozen_digest
-from orchestrator.testing.runtime.numpy_model import (
+from sharding.plan.pairs import PassId
+from sharding.plan.rounds import outer_rule, stage_clip_factor
+from tests.worlds.runtime.frozen_model import frozen_digest
+from tests.worlds.runtime.numpy_model import (
     Pass,
     Values,
     backward,
@@ -26,9 +28,7 @@ from orchestrator.testing.runtime.numpy_model import (
     sequence_scores,
     sgd,
 )
-from orchestrator.testing.runtime.numpy_pairs import NumpyPairs
-from sharding.plan.pairs import PassId
-from sharding.plan.rounds import outer_rule, stage_clip_factor
+from tests.worlds.runtime.numpy_pairs import NumpyPairs
 
 if TYPE_CHECKING:
     from sharding.engine.named_state import SliceAddress

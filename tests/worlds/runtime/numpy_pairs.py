@@ -8,8 +8,8 @@ import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.shard import Arrays, Key
-from orchestrator.testing.runtime.numpy_model import Array, Values, forward, preference_loss, sequence_scores
 from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
+from tests.worlds.runtime.numpy_model import Array, Values, forward, preference_loss, sequence_scores
 
 
 class NumpyPairs:

@@ -1,4 +1,4 @@
-"""The product's engine for the shards of a world, in place of the NumPy model's."""
+"""The product's engine for the shards of a world."""
 
 from __future__ import annotations
 

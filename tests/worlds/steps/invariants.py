@@ -26,11 +26,12 @@ from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
-from orchestrator.testing.steps.exact_model import Engine, ExactModel, FlowingModel, parameters_of
-from orchestrator.testing.steps.stores import CheckpointStore, Disks
-from orchestrator.testing.trace import Violation
-from orchestrator.testing.world import DOWN, Condition, Node
+from orchestrator.testing.home import DOWN, Condition
 from sharding.train_config import LostStagePolicy
+from tests.worlds.nodes import Node
+from tests.worlds.steps.exact_model import Engine, ExactModel, FlowingModel, parameters_of
+from tests.worlds.steps.stores import CheckpointStore, Disks
+from tests.worlds.trace import Violation
 
 ANSWERS = (Promise, Endorsed, Accepted)
 """What acceptors send."""

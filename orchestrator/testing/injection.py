@@ -1,9 +1,8 @@
-"""What can go wrong in a world of whole participants, and when it does."""
+"""Lets faults happen to the participants of a world, and plays a user's schedule of them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from actors.faults.lies import Liar
 from actors.faults.trigger import Trigger, phases_of, step_of
@@ -11,15 +10,14 @@ from actors.interface.fault_schedule import LEADER, Fault, Lie, StepPhase
 from actors.run_events.faults import FaultInjected
 from actors.steps.core import effects
 from orchestrator.testing.faults import Place, ScheduledFaults, WorldFault
-from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.home import Home
+from orchestrator.testing.world import VirtualWorld
 
 RETRY_S = 0.25
 """A fault at a second waits for a target that is down, and looks for it at this interval."""
 
 
-def begin(world: RuntimeWorld, fault: WorldFault) -> None:
+def begin(world: VirtualWorld, fault: WorldFault) -> None:
     """Let a fault happen now.
 
     After `kill`, `kill-machine` and `lose-disk` the machine's clock is wrong by `value` seconds.
@@ -28,21 +26,13 @@ def begin(world: RuntimeWorld, fault: WorldFault) -> None:
     known = {home.name: home for home in world.homes.values()}
     who = [known[name] for name in fault.who if name in known]
     match fault.kind:
-        case "join":
-            world.arrive(fault.who[0])
         case "kill" | "kill-machine" | "lose-disk":
             world.crash(who[0], machine=fault.kind == "kill-machine")
-            _restart_after(world, who[0], fault)
-        case "kill-midway":
-            restart = WorldFault(fault.at, fault.kind, fault.who, fault.seconds)
-            who[0].dies_after = int(fault.value) or 1
-            who[0].dies_then = partial(_restart_after, world, who[0], restart)
+            restart_after(world, who[0], fault)
         case "freeze":
             world.pause(who[0], fault.seconds)
         case "partition" | "one-way" | "pair":
             _partition(world, who, fault)
-        case "loss":
-            _lose_messages(world, fault)
         case "kill-shard":
             if who[0].up and who[0].shards is not None:
                 who[0].inside(who[0].shards.die)
@@ -58,26 +48,24 @@ def begin(world: RuntimeWorld, fault: WorldFault) -> None:
         case "lie" if fault.lie is not None:
             who[0].liar = who[0].liar or Liar()
             who[0].liar.begin(fault.lie)
-        case "leave":
-            if who[0].up and who[0].runtime is not None:
-                who[0].inside(who[0].runtime.leave, "enough")
         case _:
             raise ValueError(f"there is no fault {fault.kind!r} in this world")
 
 
-def _restart_after(world: RuntimeWorld, home: Home, fault: WorldFault) -> None:
+def restart_after(world: VirtualWorld, home: Home, fault: WorldFault) -> None:
+    """Start a dead process again when a fault is over; never if it lasts for ever."""
     if fault.seconds:
         world.kernel.after(fault.seconds, _restart, world, home, fault)
     else:
         home.gone = True  # its vote is lost, too
 
 
-def _restart(world: RuntimeWorld, home: Home, fault: WorldFault) -> None:
+def _restart(world: VirtualWorld, home: Home, fault: WorldFault) -> None:
     if not world.closed:
         world.restart(home, memory=fault.kind != "lose-disk", clock_off_s=fault.value)
 
 
-def _partition(world: RuntimeWorld, who: list[Home], fault: WorldFault) -> None:
+def _partition(world: VirtualWorld, who: list[Home], fault: WorldFault) -> None:
     peers = [home.peer for home in who]
     rest = [peer for peer in world.homes if peer not in peers]
     if fault.kind == "pair":
@@ -93,16 +81,6 @@ def _partition(world: RuntimeWorld, who: list[Home], fault: WorldFault) -> None:
     world.kernel.after(fault.seconds, heal)
 
 
-def _lose_messages(world: RuntimeWorld, fault: WorldFault) -> None:
-    usual = world.network.quality
-    world.network.quality = Quality(usual.delay_s, usual.jitter_s, fault.value, 0.1, 0.2)
-
-    def stop() -> None:
-        world.network.quality = Quality(usual.delay_s, usual.jitter_s)
-
-    world.kernel.after(fault.seconds, stop)
-
-
 class RuntimeSchedule:
     """Lets the faults of a user's schedule happen at their phase of a step or their second, as `Injector` does.
 
@@ -113,7 +91,7 @@ class RuntimeSchedule:
     """
 
     def __init__(
-        self, world: RuntimeWorld, faults: Sequence[Fault], report: Callable[[FaultInjected], None] = lambda event: None
+        self, world: VirtualWorld, faults: Sequence[Fault], report: Callable[[FaultInjected], None] = lambda event: None
     ) -> None:
         self._world = world
         self._report = report

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from actors.faults.inject import FaultHook, FaultVictim, NoFaults
 from actors.faults.lies import Liar
@@ -25,14 +25,25 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
 from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport
 from orchestrator.testing.kernel import Kernel
-from orchestrator.testing.runtime.process_loop import ProcessKilledError, ProcessLoop
-from orchestrator.testing.world import Condition
-
-if TYPE_CHECKING:
-    from orchestrator.testing.runtime.numpy_shards import NumpyShardGroup
+from orchestrator.testing.process_loop import ProcessKilledError, ProcessLoop
+from orchestrator.testing.shards import SimulatedShards
 
 EPOCH = 1_750_000_000.0
 """Unix time at the beginning of a world."""
+
+
+class Condition(enum.Enum):
+    """The state of a simulated process and of its machine."""
+
+    UP = "up"
+    PAUSED = "paused"
+    CRASHED = "crashed"
+    """The process is dead; its machine refuses connections."""
+    MACHINE_CRASHED = "machine crashed"
+    """The machine is dead, too, and does not answer."""
+
+
+DOWN = (Condition.CRASHED, Condition.MACHINE_CRASHED)
 
 
 @dataclass
@@ -54,7 +65,7 @@ class Home:
     loop: ProcessLoop | None = None
     runtime: ParticipantRuntime | None = None
     transport: MemoryTransport | None = None
-    shards: NumpyShardGroup | None = None
+    shards: SimulatedShards | None = None
     dies_after: int = 0
     """The process dies after this many effects of one event, if the event has more; 0: it does not."""
     dies_then: Callable[[], None] | None = None

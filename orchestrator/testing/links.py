@@ -10,7 +10,7 @@ from actors.interface.overrides import HOLDERS
 from actors.interface.spec import ParticipantSpec, stage_bytes
 from orchestrator.config.run_config import ConfigError
 from orchestrator.testing.network import Quality
-from orchestrator.testing.runtime.world import RuntimeWorld
+from orchestrator.testing.world import VirtualWorld
 from sharding.plan.partition import whole_stage
 
 COMPUTE_S = 0.5
@@ -69,7 +69,7 @@ def _meant(who: object, founders: Sequence[ParticipantSpec], key: str) -> tuple[
     return tuple(dict.fromkeys(name for word in words for name in meanings[str(word)]))
 
 
-def share(world: RuntimeWorld, sites: Sequence[SharedSite]) -> None:
+def share(world: VirtualWorld, sites: Sequence[SharedSite]) -> None:
     """Put homes into their sites, before `connect`."""
     for shared in sites:
         site = world.network.add_site("shared", _bytes_per_s(shared.up_mbps), _bytes_per_s(shared.down_mbps))
@@ -77,7 +77,7 @@ def share(world: RuntimeWorld, sites: Sequence[SharedSite]) -> None:
             world.network.place(world.named(name).peer, site)
 
 
-def connect(world: RuntimeWorld) -> None:
+def connect(world: VirtualWorld) -> None:
     """Give all homes the links and the speed of their specs. Call it again after a home is added."""
     for home in world.homes.values():
         emulate = home.spec.emulate

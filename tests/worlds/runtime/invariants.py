@@ -36,10 +36,13 @@ from actors.steps.consensus.messages import Accepted, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
-from orchestrator.testing.runtime.clipped_mean import OrderedAverage, Vector, clipping_limit
-from orchestrator.testing.runtime.home import Home
-from orchestrator.testing.runtime.numpy_engine import NumpyEngine
-from orchestrator.testing.runtime.numpy_model import (
+from orchestrator.testing.home import Condition, Home
+from sharding.plan.partition import partition, whole_stage
+from sharding.plan.rounds import outer_rule
+from sharding.plan.steering import Change
+from tests.worlds.runtime.clipped_mean import OrderedAverage, Vector, clipping_limit
+from tests.worlds.runtime.numpy_engine import NumpyEngine
+from tests.worlds.runtime.numpy_model import (
     CountingTokens,
     Reference,
     Values,
@@ -47,11 +50,7 @@ from orchestrator.testing.runtime.numpy_model import (
     initial_values,
     parameter_shapes,
 )
-from orchestrator.testing.steps.invariants import same_summary
-from orchestrator.testing.world import Condition
-from sharding.plan.partition import partition, whole_stage
-from sharding.plan.rounds import outer_rule
-from sharding.plan.steering import Change
+from tests.worlds.steps.invariants import same_summary
 
 TOLERANCE = 1e-5
 """Largest relative difference to the reference, for losses and for parameters."""

@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 
 from orchestrator.testing.faults import WorldFault
+from orchestrator.testing.home import Condition
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Network, Quality
 from orchestrator.testing.stub_crypto import StubCrypto, credential_of
-from orchestrator.testing.trace import Trace, Violation
-from orchestrator.testing.world import Condition, Node, World
 from tests.worlds.membership.seeds import KINDS, random_schedule
+from tests.worlds.nodes import Node, World
+from tests.worlds.trace import Trace, Violation
 
 # --- clock -------------------------------------------------------------------------------------------------------
 

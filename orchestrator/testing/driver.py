@@ -35,15 +35,14 @@ from orchestrator.run.preparation.pretrained_start import fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.telemetry import Telemetry
-from orchestrator.testing.mesh.churn import WorldChurn
-from orchestrator.testing.mesh.links import COMPUTE_S, LAN, SharedSite, connect, patience_s, share, shared_sites
-from orchestrator.testing.mesh.refusals import check_faults, check_settings
-from orchestrator.testing.mesh.seeded_crypto import SeededCrypto
-from orchestrator.testing.runtime.faults import RuntimeSchedule
-from orchestrator.testing.runtime.home import EPOCH, Home
-from orchestrator.testing.runtime.real_engine import real_engine
-from orchestrator.testing.runtime.world import RuntimeWorld
-from orchestrator.testing.world import DOWN
+from orchestrator.testing.churn import WorldChurn
+from orchestrator.testing.home import DOWN, EPOCH, Home
+from orchestrator.testing.injection import RuntimeSchedule
+from orchestrator.testing.links import COMPUTE_S, LAN, SharedSite, connect, patience_s, share, shared_sites
+from orchestrator.testing.real_engine import real_engine
+from orchestrator.testing.refusals import check_faults, check_settings
+from orchestrator.testing.seeded_crypto import SeededCrypto
+from orchestrator.testing.world import VirtualWorld
 
 POLL_S = 0.25
 STATUS_S = 1.0
@@ -98,7 +97,7 @@ class VirtualDriver:
         self._sites = sites
         self._asked = config.checkpoint
         self._seed = seed
-        self._world: RuntimeWorld | None = None
+        self._world: VirtualWorld | None = None
         folder = report_folder(config)
         names = first_participants(config)
         self.telemetry = open_telemetry(config, folder, command_line, console, participants=names, clock=self._clock)
@@ -145,9 +144,7 @@ class VirtualDriver:
         specs = [replace(spec, held_before=before) for spec in initial_specs(config)]
         # A resumed run has other keys than the one before it, whose signatures are in the same store.
         seed = self._seed + (config.checkpoint.first_timeline << 64)
-        with RuntimeWorld(
-            seed, (), specs[0], LAN, COMPUTE_S, engine=real_engine, crypto=SeededCrypto, checks=False
-        ) as world:
+        with VirtualWorld(seed, LAN, COMPUTE_S, real_engine, SeededCrypto) as world:
             self._world = world
             world.found(specs)
             share(world, self._sites)
@@ -176,7 +173,7 @@ class WorldMonitor:
 
     def __init__(
         self,
-        world: RuntimeWorld,
+        world: VirtualWorld,
         config: RunConfig,
         telemetry: Telemetry,
         *,

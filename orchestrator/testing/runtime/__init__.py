@@ -1,1 +1,0 @@
-"""Worlds of whole participants: the real runtime with its clock, network and shards replaced."""

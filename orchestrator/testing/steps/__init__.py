@@ -1,1 +1,0 @@
-"""The rules that every world of the step protocol must keep, and the exact model that checks them."""
