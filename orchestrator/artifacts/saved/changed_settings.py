@@ -15,7 +15,7 @@ from omegaconf import OmegaConf
 
 from actors.run_events.driver import SettingChanged
 from checkpoint.format.manifest import CHANGES, Manifest
-from orchestrator.artifacts.saved import format_1
+from orchestrator.artifacts.migrations import format_1
 from orchestrator.artifacts.saved.saved_tokenizer import advice
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -12,7 +12,7 @@ from actors.membership.view import Member
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import DataFound
 from actors.run_events.settings import SettingNotApplied
-from orchestrator.artifacts.saved.format_1 import has_fingerprint
+from orchestrator.artifacts.migrations.format_1 import has_fingerprint
 from orchestrator.config.checks import with_model_share
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.default_codec import rounding_lines

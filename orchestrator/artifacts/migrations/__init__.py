@@ -1,0 +1,1 @@
+"""Reads the checkpoints of earlier releases where that needs their data."""
