@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 class Clubs(RunExtension):
     """See `RunExtension` for when each method is called."""
 
-    settings = ("mesh.hosted",)
+    settings = ("mesh.hosted", "mesh.relay", "mesh.relays")
 
     def site_kind(self, config: RunConfig) -> SiteKind | None:
         """Host and members are of one kind."""

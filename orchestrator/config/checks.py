@@ -5,7 +5,6 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import math
-from collections.abc import Iterable
 
 from actors.interface.fault_schedule import parse
 from actors.interface.listen_address import AUTO, NOWHERE
@@ -21,14 +20,13 @@ from checkpoint.format.seal import KEY_NAME, MAX_TRUSTEES
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.custom_codec import check_codec
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.local_checks import check_local, variants
 from orchestrator.config.node_checks import check_nodes
 from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.pretrained import check_pretrained
-from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios import churn
-from orchestrator.data.addresses import is_off_this_machine
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
@@ -94,8 +92,8 @@ def check(config: RunConfig) -> None:
     _check_pairs(config)
     _check_recipe(config)
     _check_steering(config)
-    _check_open(config)
-    _check_serving(config)
+    for extension in CONFIG_EXTENSIONS.all():
+        extension.check(config)
     _check_codec_overrides(config)
     _check_message_size(config)
     _check_run_size(config)
@@ -145,43 +143,6 @@ def _check_steering(config: RunConfig) -> None:
         raise ConfigError("train.max_spike_rollbacks is for train.objective=next-token. Leave it out.")
 
 
-def _check_open(config: RunConfig) -> None:
-    layout = config.layout
-    public = config.public
-    if not layout.reserved_stages:
-        for name, value in vars(public).items():
-            if value != getattr(PublicConfig(), name):
-                raise ConfigError(f"public.{name}={value} is for an open run. Set layout.reserved_stages=[-1].")
-        return
-    if wrong := [stage for stage in layout.reserved_stages if not -layout.stages <= stage < layout.stages]:
-        raise ConfigError(f"layout.reserved_stages names stage {wrong[0]}, but there are 0 to {layout.stages - 1}.")
-    if len(layout.reserved) == layout.stages:
-        raise ConfigError("layout.reserved_stages leaves no stage for contributors. Reserve fewer, or use more stages.")
-    if config.mesh.hosted:
-        raise ConfigError("layout.reserved_stages is for `tessera train`: a club stays closed. Leave it out.")
-    if config.train.patience:
-        raise ConfigError("With train.patience, contributors could end an open run by false losses. Leave it out.")
-    for key, address in (("listen", public.listen), *(("doors", one) for one in public.doors)):
-        try:
-            split_address(address)
-        except ValueError as error:
-            raise ConfigError(f"public.{key}: {error}.") from None
-
-
-def _check_serving(config: RunConfig) -> None:
-    serve = config.serve
-    if serve.answers and config.model.block:
-        raise ConfigError(f"The block {config.model.block!r} has no key-value cache, so this model cannot be served.")
-    if serve.only and config.checkpoint.url:
-        raise ConfigError("A run with serve.only writes no checkpoints. Start it with `tessera serve`.")
-    for key, local in variants(config.local).items():
-        if serve.only and local.data_parallel > 1:
-            raise ConfigError(
-                f"{key}.data_parallel={local.data_parallel} has no use without training. Use {key}.tensor_parallel, or "
-                "more replicas."
-            )
-
-
 def _check_trustees(settings: CheckpointConfig) -> None:
     trustees = settings.trustees
     if len(trustees) > MAX_TRUSTEES or len(set(trustees)) < len(trustees):
@@ -206,16 +167,6 @@ def _check_mix(data: DataConfig) -> None:
     for number, entry in enumerate(data.mix):
         if entry.source in ("", NO_CORPUS):
             raise ConfigError(f"data.mix[{number}] names no source. Write it as {{source: texts, weight: 3}}.")
-
-
-def check_changed_mix(config: RunConfig, sources: Iterable[str]) -> None:
-    """Raise ConfigError if `tessera set` would have the contributors of an open run read their own disks."""
-    for source in sources if config.layout.reserved_stages else ():
-        if not is_off_this_machine(source):
-            raise ConfigError(
-                f"data.mix: contributors would look for '{source}' on their own disks. Write it to a bucket with "
-                "`tessera tokenize`, and name that URL."
-            )
 
 
 def with_model_share(config: RunConfig) -> RunConfig:
@@ -338,15 +289,6 @@ def _check_addresses(config: RunConfig) -> None:
         check_setting(config.mesh.proxy)
     except ValueError as error:
         raise ConfigError(f"mesh.proxy {error}.") from None
-    if config.mesh.relay and (config.mesh.has_ticket or not config.mesh.hosted):
-        raise ConfigError("mesh.relay is only for `tessera host`. Guests find the relay by their tickets.")
-    if config.mesh.relays and not (config.mesh.hosted or config.mesh.has_ticket):
-        raise ConfigError("mesh.relays is only for the members of a club, which `tessera host` starts.")
-    for relay in config.mesh.relays:
-        try:
-            check_reachable([split_optional_port(relay)[0]])
-        except ValueError as error:
-            raise ConfigError(f"mesh.relays: {error}.") from None
     for address in config.mesh.contacts:
         try:
             split_address(address)

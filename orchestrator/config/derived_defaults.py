@@ -1,4 +1,4 @@
-"""The defaults that follow from the kind of a run: those of open runs, and those of local steps."""
+"""The defaults that follow from other settings, such as those of local steps."""
 
 from __future__ import annotations
 
@@ -7,14 +7,10 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
-from actors.steps.core.setup import StepSections
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import RunConfig
 from sharding.parts import is_custom
 from sharding.plan.optimizer_traits import traits
-from sharding.train_config import LostStagePolicy
-
-OPEN_HOLDERS = 2
-"""With two, every open stage outlives its contributors and one founder's machine, and a dispute has a judge."""
 
 # With these, local steps cost a small model 1.1 % of its loss instead of 4.3 %; see benchmarks/studies/slow_links.md.
 LOCAL_STEPS_BETA2 = 0.99
@@ -23,26 +19,15 @@ LOCAL_STEPS_OUTER_LR = 0.8
 
 def with_derived_defaults(config: RunConfig, given: Collection[str]) -> RunConfig:
     """Return the config with these defaults. `given` has the keys of the settings that the user has set."""
-    defaults = _of_open_run(config) | _of_local_steps(config) | _of_rounds(config) | _of_milestones(config)
+    defaults = _of_local_steps(config) | _of_rounds(config) | _of_milestones(config)
+    for extension in CONFIG_EXTENSIONS.all():
+        defaults.update(extension.defaults(config))
     for key, value in defaults.items():
         if key not in given:
             section, name = key.split(".")
             changed: dict[str, Any] = {section: replace(getattr(config, section), **{name: value})}
             config = replace(config, **changed)
     return config
-
-
-def _of_open_run(config: RunConfig) -> dict[str, object]:
-    """Strangers come and go, so the run must neither wait for them nor depend on what they hold."""
-    if not (config.layout.reserved_stages and config.site.trains) or config.mesh.hosted:
-        return {}
-    defaults: dict[str, object] = {"layout.holders": OPEN_HOLDERS}
-    if config.checkpoint.url or config.site.starts_all:
-        defaults["train.on_stage_lost"] = LostStagePolicy.ROLLBACK
-    # Also with an interval of 1, for which a plan may choose a longer one.
-    if StepSections(**StepSections.taken_from(config)).may_flow:
-        defaults["averaging.flowing"] = True
-    return defaults
 
 
 def _of_local_steps(config: RunConfig) -> dict[str, object]:

@@ -21,6 +21,7 @@ from orchestrator.data.config import NAMED_SOURCES
 
 IGNORE_FILES = (".gitignore", ".rayignore")
 DELETED = "Ray deletes after the job"
+ONLY_A_COPY = "is a copy that no edit reaches"
 NOT_UPLOADED = "Ray does not upload what .gitignore or .rayignore names"
 REMEDY = "Name a path or URL that all nodes share, or take the files out of both lists."
 UPLOAD_HINT = f"This is a Ray job, and {NOT_UPLOADED}. {REMEDY}"

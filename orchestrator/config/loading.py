@@ -1,4 +1,8 @@
-"""Loads a run config from defaults, a YAML file and `key=value` arguments, and writes it back as YAML."""
+"""Loads a run config from defaults, YAML files and `key=value` arguments, and stores it.
+
+A stored config has the user's settings and the resolved values side by side in each section, as in all releases.
+`as_yaml` writes that layout, `from_yaml` reads it, and `config_hash` covers the part that participants must share.
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,8 @@ from operator import attrgetter
 
 from checkpoint.storage.urls import is_same_folder, local_path, writes_atomically
 from checkpoint.storage.user_folders import absolute_path
-from orchestrator.config.job_files import DELETED, check_outside_job
+from orchestrator.config.extension import CONFIG_EXTENSIONS
+from orchestrator.config.job_files import DELETED, ONLY_A_COPY, check_outside_job
 from orchestrator.config.resolution import values_by_key
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.written_values import written_paths
@@ -20,25 +21,15 @@ from sharding.local_config import LocalConfig
 from sharding.pretrained.hub import is_folder
 
 REPORT = ("telemetry.output",)
-OF_A_RUN = (
-    *REPORT,
-    *("checkpoint.url", "public.page", "mesh.rendezvous", "limits.state_dir"),
-    *("mesh.invitation_dir", "public.accounts", "serve.keys_file"),
-)
+OF_A_RUN = (*REPORT, "checkpoint.url", "mesh.rendezvous", "limits.state_dir", "mesh.invitation_dir", "serve.keys_file")
 """The settings with places that must outlast a run."""
-_REASONS = {
-    "mesh.invitation_dir": "others can read",
-    "public.accounts": "is a copy that no edit reaches",
-    "serve.keys_file": "is a copy that no edit reaches",
-}
+_REASONS = {"mesh.invitation_dir": "others can read", "serve.keys_file": ONLY_A_COPY}
 
 
 def check_places(config: RunConfig, keys: Collection[str]) -> None:
     """Raise ConfigError if one of these settings of `OF_A_RUN` names a place that would not keep what a run needs."""
     for key in keys:
         place: str = attrgetter(key)(config)
-        if key == "public.accounts":
-            place = place.removeprefix("list:") if place.startswith("list:") else ""
         if key == "telemetry.output":
             place = place or "."
         check_outside_job(key, place, _REASONS.get(key, DELETED))
@@ -47,6 +38,9 @@ def check_places(config: RunConfig, keys: Collection[str]) -> None:
                 f"checkpoint.url={shareable(place)} is neither a folder nor a bucket, so a crash could leave half a "
                 "file there. Name a mounted folder, or a URL with s3://, gs:// or az://."
             )
+    if keys == OF_A_RUN:  # other commands start no extension
+        for extension in CONFIG_EXTENSIONS.all():
+            extension.check_places(config)
 
 
 def check_protocols(config: RunConfig) -> None:
@@ -84,40 +78,37 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             data.with_sources(lambda one: _absolute_corpus(one.source)),
             tokenizer=data.tokenizer
             if data.tokenizer in ("bytes", "bpe") or is_hub_name(data.tokenizer)
-            else _absolute_url(data.tokenizer, "data.tokenizer"),
+            else absolute_url(data.tokenizer, "data.tokenizer"),
             validation=_absolute_corpus(data.validation),
             ordinary=list(map(_absolute_corpus, data.ordinary)),
             replay=_absolute_corpus(data.replay),
-            chat_template=_absolute_url(data.chat_template, "data.chat_template")
+            chat_template=absolute_url(data.chat_template, "data.chat_template")
             if os.path.exists(os.path.expanduser(data.chat_template))
             else data.chat_template,
-            cache=data.cache and _absolute_folder(data.cache, "data.cache"),
+            cache=data.cache and absolute_folder(data.cache, "data.cache"),
         ),
         mesh=dataclasses.replace(
             mesh,
-            invitation_dir=mesh.invitation_dir and _absolute_folder(mesh.invitation_dir, "mesh.invitation_dir"),
-            rendezvous=_absolute_url(mesh.rendezvous, "mesh.rendezvous"),
+            invitation_dir=mesh.invitation_dir and absolute_folder(mesh.invitation_dir, "mesh.invitation_dir"),
+            rendezvous=absolute_url(mesh.rendezvous, "mesh.rendezvous"),
         ),
         local=_absolute_offload(config.local),
         limits=dataclasses.replace(
-            limits, state_dir=limits.state_dir and _absolute_folder(limits.state_dir, "limits.state_dir")
+            limits, state_dir=limits.state_dir and absolute_folder(limits.state_dir, "limits.state_dir")
         ),
         telemetry=dataclasses.replace(
             telemetry,
-            output=_absolute_folder(telemetry.output, "telemetry.output"),
+            output=absolute_folder(telemetry.output, "telemetry.output"),
             eval_tasks=[one if is_task_name(one) else _absolute_corpus(one) for one in telemetry.eval_tasks],
-        ),
-        public=dataclasses.replace(
-            config.public,
-            page=_absolute_url(config.public.page, "public.page"),
-            accounts=_absolute_list(config.public.accounts),
         ),
         checkpoint=dataclasses.replace(
             checkpoint,
-            url=_absolute_url(checkpoint.url, "checkpoint.url"),
-            resume=_absolute_url(checkpoint.resume, "checkpoint.resume"),
+            url=absolute_url(checkpoint.url, "checkpoint.url"),
+            resume=absolute_url(checkpoint.resume, "checkpoint.resume"),
         ),
     )
+    for extension in CONFIG_EXTENSIONS.all():
+        absolute = extension.with_absolute_paths(absolute)
     return with_one_spelling(absolute)
 
 
@@ -127,13 +118,6 @@ def with_one_spelling(config: RunConfig) -> RunConfig:
     if settings.resume == settings.url or not is_same_folder(settings.resume, settings.url):
         return config
     return dataclasses.replace(config, checkpoint=dataclasses.replace(settings, resume=settings.url))
-
-
-def _absolute_list(accounts: str) -> str:
-    kind, _, file = accounts.partition(":")
-    if kind != "list" or not file:
-        return accounts
-    return f"list:{_absolute_folder(file, 'public.accounts')}"
 
 
 def _absolute_corpus(source: str) -> str:
@@ -153,21 +137,21 @@ def _absolute_model(source: str) -> str:
 def _absolute_offload(local: LocalConfig) -> LocalConfig:
     """Return the devices' settings with absolute folders for optimizer state."""
     overrides = [
-        dataclasses.replace(one, offload_dir=one.offload_dir and _absolute_folder(one.offload_dir, "local.offload_dir"))
+        dataclasses.replace(one, offload_dir=one.offload_dir and absolute_folder(one.offload_dir, "local.offload_dir"))
         for one in local.overrides
     ]
-    folder = local.offload_dir and _absolute_folder(local.offload_dir, "local.offload_dir")
+    folder = local.offload_dir and absolute_folder(local.offload_dir, "local.offload_dir")
     return dataclasses.replace(local, offload_dir=folder, overrides=overrides)
 
 
-def _absolute_folder(text: str, key: str) -> str:
+def absolute_folder(text: str, key: str) -> str:
     """Return the path of a folder that cannot be at a URL. Raises ConfigError for one."""
     if (path := local_path(text)) is None:
         raise ConfigError(f"{key}={text} is a URL. Name a folder of this machine.")
     return str(absolute_path(path, key))
 
 
-def _absolute_url(url: str, key: str) -> str:
+def absolute_url(url: str, key: str) -> str:
     """Return a path or URL with an absolute path, also `file://x`."""
     if not url or url.startswith("file:///") or (path := local_path(url)) is None:
         return url

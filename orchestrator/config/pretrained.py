@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.fine_tuning import schedule_defaults, tuning_defaults
 from orchestrator.config.given import Given
 from orchestrator.config.rotary import FROM_A_LENGTH
@@ -30,8 +31,9 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     """
     model = config.model
     if model.pretrained_hash and model.max_positions:
-        is_successor = config.mesh.hosted and config.site.manages and config.site.trains
-        return _with_recipe(config, given) if is_successor else config
+        for extension in CONFIG_EXTENSIONS.all():
+            config = extension.with_begun_model(config, given)
+        return config
     if not (decided := invited_model(config) or _model_settings(config)):
         return config
     if model.preset != ModelConfig.preset:
@@ -63,12 +65,6 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     if config.serve.only and chosen.get("model.frozen", "model") != "model" and not model.lora_rank:
         chosen["model.lora_rank"] = 1  # only LoRA has frozen weights, and an untrained adapter adds exactly zero
     return typed(chosen)
-
-
-def _with_recipe(config: RunConfig, given: Given) -> RunConfig:
-    """A club's later host gets its model whole, but of the other settings only those that the first one has named."""
-    given = {key: one for key, one in tuning_defaults(config, given).items() if not key.startswith("model.")} | given
-    return typed(schedule_defaults(typed(given), given) | given)
 
 
 def _generic_defaults(described: str, model: ModelConfig) -> Given:

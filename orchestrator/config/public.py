@@ -1,4 +1,4 @@
-"""The `public` section of the run config."""
+"""The `public` section of the run config, as plain data. `open_run/config_hooks.py` checks it."""
 
 from __future__ import annotations
 
@@ -7,16 +7,12 @@ from typing import Annotated
 
 from annotated_types import Interval, Unit
 
-DOOR_PORT = 7480
-NO_INSTALL = "none"
-OWN_CODE = "own"
-
 
 @dataclass(frozen=True)
 class PublicConfig:
     """How a founding site of an open run admits strangers, and what it publishes. See `layout.reserved_stages`."""
 
-    listen: str = f"auto:{DOOR_PORT}"
+    listen: str = "auto:7480"
     """Host:port of this site's door, where strangers queue. `auto`: the host of `mesh.listen`; without one, all
     interfaces, or 127.0.0.1 with mesh.profile=local."""
     doors: list[str] = field(default_factory=list)

@@ -127,7 +127,7 @@ def test_keep_model_is_ignored_with_one_sentence():
         assert simulate(OWN, ["checkpoint.keep_model=false"]).checkpoint
 
 
-def test_only_the_owner_of_an_open_run_takes_over_its_door():
+def test_only_the_owner_of_an_open_run_takes_over_its_door(monkeypatch):
     first = simulate(OWN)
     (path,) = Path(first.checkpoint).glob("t*/manifest.json")
     manifest = parse_manifest(path.read_bytes())
@@ -143,3 +143,5 @@ def test_only_the_owner_of_an_open_run_takes_over_its_door():
     assert door() == ([], "")
     Owner.load_or_create(owner_folder(manifest.run))
     assert door() == ([-1], "s3://theirs/page")
+    monkeypatch.setattr("sharding.extensions._modules", lambda package, module: ())
+    assert door() == ([], "")  # without the extension, the training goes on as a closed run

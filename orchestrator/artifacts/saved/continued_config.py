@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from actors.participant.storage.state_dir import owner_folder
 from checkpoint.catalog import newest_good
 from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
@@ -20,6 +19,7 @@ from orchestrator.artifacts.saved.choice import MODELS, choose_checkpoint
 from orchestrator.artifacts.saved.places import has_hidden, with_places
 from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.config.entry_changes import EntryChanges
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.given import Given, verbatim
 from orchestrator.config.inherited import (
     BELONG_TO,
@@ -85,7 +85,7 @@ def load_for(
         with contextlib.suppress(ValueError):
             manifest, _ = choose_checkpoint(Store.open(url), asked, frozenset())
             inherited = _stored(manifest)
-            if not ("mesh.invitation_dir" in written or _is_own(manifest)):  # nobody else's checkpoint opens a door
+            if not any(extension.keeps_run_open(manifest, written) for extension in CONFIG_EXTENSIONS.all()):
                 inherited = {key: value for key, value in inherited.items() if not key.startswith(OF_AN_OPEN_RUN)}
         if inherited:
             inherited = _continued(with_places(inherited, url), written, url)
@@ -110,13 +110,6 @@ def _followed(folder: str, written: Given) -> Given:
         sections = json.loads((Path(folder).expanduser() / "report.json").read_bytes())["config"]
         return {key: sections[key.partition(".")[0]][key.partition(".")[2]] for key in keys}
     return {}
-
-
-def _is_own(manifest: Manifest) -> bool:
-    """Whether this account has the owner's key of a checkpoint's run. That of an open run outlives it."""
-    with contextlib.suppress(ValueError):
-        return (owner_folder(manifest.run) / "owner.key").exists()
-    return False
 
 
 def _stored(manifest: Manifest) -> Given:

@@ -19,12 +19,13 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.s3 import SCHEMES, S3Service
 from checkpoint.storage.store import Store
-from orchestrator.config.public import NO_INSTALL, OWN_CODE, PublicConfig
+from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.corpus.selection import SHARDS_MANIFEST
 from orchestrator.environment.installation.versions import VERSION
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.environment.output.shareable import shareable
+from orchestrator.open_run.config_hooks import NO_INSTALL, OWN_CODE
 from orchestrator.open_run.public_page.folder import INDEX, UPDATED, ForeignPageError, PageFolder, readers_url
 from orchestrator.open_run.public_page.health import read_summary
 from orchestrator.open_run.public_page.offered_wheel import WITHHELD, offered_wheel

@@ -9,10 +9,10 @@ from rich.console import Console
 
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.config.public import OWN_CODE
 from orchestrator.environment.installation.own_wheel import Wheel, own_wheel
 from orchestrator.environment.installation.release_digest import RELEASE_DIGEST
 from orchestrator.environment.output.standard_streams import can_ask
+from orchestrator.open_run.config_hooks import OWN_CODE
 
 CHANGED = "The Tessera that runs here is not an unchanged release, so it may have code that is private."
 WITHHELD = f"{CHANGED} The page offers no wheel of it, unless you set public.install={OWN_CODE}."

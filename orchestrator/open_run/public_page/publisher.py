@@ -16,12 +16,12 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import MachineName, public_name
 from actors.steps.faults.suspensions import suspensions_in
 from actors.transport.security.identity import Owner, authority_id
-from orchestrator.config.public import NO_INSTALL, OWN_CODE
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.install_line import install_command
 from orchestrator.environment.installation.own_wheel import Wheel
 from orchestrator.environment.output.evaluations import Figure
 from orchestrator.environment.output.shareable import shareable
+from orchestrator.open_run.config_hooks import NO_INSTALL, OWN_CODE
 from orchestrator.open_run.public_page.costs import joining_costs
 from orchestrator.open_run.public_page.curves import MAX_FIGURES
 from orchestrator.open_run.public_page.folder import PageFolder, file_url, readers_url

@@ -10,7 +10,8 @@ from typing import Any
 
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.change_order import MAX_SETTINGS_BYTES
-from orchestrator.config.checks import check_changed_mix, run_shape
+from orchestrator.config.checks import run_shape
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.given import from_argument, has_reference, verbatim
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.resolution import check_filled, resolved, values_by_key
@@ -145,7 +146,8 @@ def _mix(config: RunConfig, sources: Sequence[MixedSource], say: Callable[[str],
     if not sources or any(one.source in ("", NO_CORPUS) for one in sources):
         raise ConfigError("data.mix needs its sources, as in 'data.mix=[{source: web, weight: 3}, {source: code}]'.")
     if shared_settings_of(config).get("data.source") != NO_CORPUS:  # otherwise only founders read the data
-        check_changed_mix(config, [entry.source for entry in sources])
+        for extension in CONFIG_EXTENSIONS.all():
+            extension.check_added_sources(config, [entry.source for entry in sources])
     opener = OpenTokens(config.data, config.train)
     mix: Mix = []
     for one in with_absolute_paths(

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 EXTENSION_SETTINGS = (
     "layout.reserved_stages",
     "mesh.hosted",
+    "mesh.relay",
+    "mesh.relays",
     "public.page",
     "serve.only",
     "serve.while_training",

@@ -12,13 +12,13 @@ import pytest
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
-from orchestrator.config.checks import check_changed_mix
 from orchestrator.config.loading import as_dict, config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored import shards
 from orchestrator.data.stored.place import NoAnswerError, Place
+from orchestrator.open_run.config_hooks import OpenRunSettings
 from orchestrator.run.joining.ticket_config import joining_config, prepare, with_corpus_if_there
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation.resolve import resolve_data
@@ -113,9 +113,9 @@ def test_ten_times_the_repeated_documents_change_the_bytes_of_a_join_by_less_tha
 def test_a_changed_mix_never_makes_a_contributor_read_its_own_disk(source: str, monkeypatch) -> None:
     config = configured("layout.reserved_stages=[-1]", "data.urls_only=true")
     with pytest.raises(ConfigError, match="on their own disks"):
-        check_changed_mix(config, ["s3://lab/web", source])
-    check_changed_mix(config, ["s3://lab/web", "https://lab.example/code"])
-    check_changed_mix(configured(), [source])
+        OpenRunSettings().check_added_sources(config, ["s3://lab/web", source])
+    OpenRunSettings().check_added_sources(config, ["s3://lab/web", "https://lab.example/code"])
+    OpenRunSettings().check_added_sources(configured(), [source])
     monkeypatch.setattr("orchestrator.data.samples.source.open_ids", None)
     with pytest.raises(DataError, match="reads only URLs"):
         OpenTokens(config.data, config.train).added_source({"source": source, "fingerprint": "a" * 24})

@@ -1,0 +1,39 @@
+"""The defaults and checks of the settings that only a club has."""
+
+from __future__ import annotations
+
+from actors.transport.connections.address import check_reachable, split_optional_port
+from orchestrator.config.extension import ConfigExtension
+from orchestrator.config.fine_tuning import schedule_defaults, tuning_defaults
+from orchestrator.config.given import Given
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.validation import typed
+
+
+class ClubSettings(ConfigExtension):
+    """See `ConfigExtension` for when each method is called."""
+
+    def with_begun_model(self, config: RunConfig, given: Given) -> RunConfig:
+        """A later host gets the club's model whole, but only those other settings that the first host has named."""
+        is_successor = config.mesh.hosted and config.site.manages and config.site.trains
+        if not is_successor:
+            return config
+        defaults = tuning_defaults(config, given)
+        given = {key: value for key, value in defaults.items() if not key.startswith("model.")} | given
+        return typed(schedule_defaults(typed(given), given) | given)
+
+    def check(self, config: RunConfig) -> None:
+        """Refuse relays outside a club, and those that its members could not reach."""
+        mesh = config.mesh
+        if mesh.relay and (mesh.has_ticket or not mesh.hosted):
+            raise ConfigError("mesh.relay is only for `tessera host`. Guests find the relay by their tickets.")
+        if mesh.relays and not (mesh.hosted or mesh.has_ticket):
+            raise ConfigError("mesh.relays is only for the members of a club, which `tessera host` starts.")
+        for relay in mesh.relays:
+            try:
+                check_reachable([split_optional_port(relay)[0]])
+            except ValueError as error:
+                raise ConfigError(f"mesh.relays: {error}.") from None
+
+
+EXTENSION = ClubSettings()

@@ -1,0 +1,112 @@
+"""The defaults and checks of an open run's settings: `layout.reserved_stages` and the section `public`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+from actors.participant.storage.state_dir import owner_folder
+from actors.steps.core.setup import StepSections
+from actors.transport.connections.address import split_address
+from checkpoint.format.manifest import Manifest
+from orchestrator.config.extension import ConfigExtension
+from orchestrator.config.job_files import ONLY_A_COPY, check_outside_job
+from orchestrator.config.paths import absolute_folder, absolute_url
+from orchestrator.config.public import PublicConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.addresses import is_off_this_machine
+from sharding.train_config import LostStagePolicy
+
+NO_INSTALL = "none"
+"""The value of `public.install` with which the page has no line that installs Tessera."""
+OWN_CODE = "own"
+"""The value of `public.install` with which the page offers the lab's changed Tessera."""
+_HOLDERS = 2
+"""With two, every open stage outlives its contributors and one founder's machine, and a dispute has a judge."""
+
+
+class OpenRunSettings(ConfigExtension):
+    """See `ConfigExtension` for when each method is called."""
+
+    def defaults(self, config: RunConfig) -> Mapping[str, object]:
+        """Strangers come and go, so the run must neither wait for them nor depend on what they hold."""
+        if not (config.layout.reserved_stages and config.site.trains) or config.mesh.hosted:
+            return {}
+        defaults: dict[str, object] = {"layout.holders": _HOLDERS}
+        if config.checkpoint.url or config.site.starts_all:
+            defaults["train.on_stage_lost"] = LostStagePolicy.ROLLBACK
+        # Also with an interval of 1, for which a plan may choose a longer one.
+        if StepSections(**StepSections.taken_from(config)).may_flow:
+            defaults["averaging.flowing"] = True
+        return defaults
+
+    def keeps_run_open(self, manifest: Manifest, written: Collection[str]) -> bool:
+        """A run stays open for its owner and its invited sites. Somebody else's checkpoint must not open a port."""
+        return "mesh.invitation_dir" in written or _is_own(manifest)
+
+    def check(self, config: RunConfig) -> None:
+        """Refuse the section `public` in a closed run, and what an open one cannot do."""
+        public = config.public
+        if not config.layout.reserved_stages:
+            for name, value in vars(public).items():
+                if value != getattr(PublicConfig(), name):
+                    raise ConfigError(f"public.{name}={value} is for an open run. Set layout.reserved_stages=[-1].")
+            return
+        _check_reserved_stages(config)
+        if config.train.patience:
+            raise ConfigError("With train.patience, contributors could end an open run by false losses. Leave it out.")
+        for key, address in (("listen", public.listen), *(("doors", door) for door in public.doors)):
+            try:
+                split_address(address)
+            except ValueError as error:
+                raise ConfigError(f"public.{key}: {error}.") from None
+
+    def check_places(self, config: RunConfig) -> None:
+        """The page has the run's history, and the lab edits the list of accounts while the run lasts."""
+        check_outside_job("public.page", config.public.page)
+        check_outside_job("public.accounts", _list_file(config.public.accounts), ONLY_A_COPY)
+
+    def check_added_sources(self, config: RunConfig, sources: Sequence[str]) -> None:
+        """A path would make contributors read their own disks."""
+        if not config.layout.reserved_stages:
+            return
+        for source in sources:
+            if not is_off_this_machine(source):
+                raise ConfigError(
+                    f"data.mix: contributors would look for '{source}' on their own disks. Write it to a bucket with "
+                    "`tessera tokenize`, and name that URL."
+                )
+
+    def with_absolute_paths(self, config: RunConfig) -> RunConfig:
+        """Complete the folder of the page, and the file of accounts."""
+        public = replace(config.public, page=absolute_url(config.public.page, "public.page"))
+        if file := _list_file(public.accounts):
+            public = replace(public, accounts=f"list:{absolute_folder(file, 'public.accounts')}")
+        return replace(config, public=public)
+
+
+def _check_reserved_stages(config: RunConfig) -> None:
+    layout = config.layout
+    if wrong := [stage for stage in layout.reserved_stages if not -layout.stages <= stage < layout.stages]:
+        raise ConfigError(f"layout.reserved_stages names stage {wrong[0]}, but there are 0 to {layout.stages - 1}.")
+    if len(layout.reserved) == layout.stages:
+        raise ConfigError("layout.reserved_stages leaves no stage for contributors. Reserve fewer, or use more stages.")
+    if config.mesh.hosted:
+        raise ConfigError("layout.reserved_stages is for `tessera train`: a club stays closed. Leave it out.")
+
+
+def _list_file(accounts: str) -> str:
+    """Return the file that `public.accounts` names; empty if it names a plug-in, or nothing."""
+    kind, _, file = accounts.partition(":")
+    return file if kind == "list" else ""
+
+
+def _is_own(manifest: Manifest) -> bool:
+    """Whether this account has the owner's key of a checkpoint's run. That of an open run outlives it."""
+    try:
+        return (owner_folder(manifest.run) / "owner.key").exists()
+    except ValueError:  # the run's id cannot be the name of a folder
+        return False
+
+
+EXTENSION = OpenRunSettings()
