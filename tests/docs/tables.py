@@ -26,7 +26,7 @@ LIMITS = {
         "changes by `tessera set`, until a resume": "actors/steps/consensus/change_order.py:MAX_CHANGES",
     },
     "data": {
-        "a row": "orchestrator/data/corpus/reading.py:MAX_ROW_BYTES bytes",
+        "a row": "orchestrator/data/corpus/limits.py:MAX_ROW_BYTES bytes",
         "a conversation": "orchestrator/data/corpus/conversations.py:MAX_CONVERSATION_BYTES bytes",
         "characters that a tokenizer takes as one word": "orchestrator/data/tokens/pieces.py:MAX_PIECE",
         "a PDF or Word file": "orchestrator/data/corpus/document_files.py:MAX_BYTES bytes",

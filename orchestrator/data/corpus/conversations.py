@@ -10,8 +10,8 @@ from typing import Any
 
 from orchestrator.data.chats.ratings import RATED_DOWN, is_rated_down
 from orchestrator.data.corpus.field_paths import matching_names
+from orchestrator.data.corpus.limits import too_deep
 from orchestrator.data.corpus.printed_values import looks_like_turns
-from orchestrator.data.corpus.reading import too_deep
 from orchestrator.data.corpus.tool_calls import described_tool, drop_undeclared_nulls, parsed
 from orchestrator.data.corpus.turns import (
     LEARNS,

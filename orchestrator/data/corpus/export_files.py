@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from orchestrator.data.chats.messenger_signs import begins_with_stamp
 from orchestrator.data.chats.ratings import RatedDown, rated_down_in
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, MAX_VALUES
+from orchestrator.data.corpus.limits import MAX_ROW_BYTES, MAX_VALUES
 from orchestrator.data.errors import DataError
 
 BESIDE_CHATS = "beside the chats of an export"

@@ -22,7 +22,8 @@ from orchestrator.data.corpus.encodings import check_encoding
 from orchestrator.data.corpus.export_files import ratings_path, read_ratings
 from orchestrator.data.corpus.file_search import FoundFile, Listing, find_files, list_files
 from orchestrator.data.corpus.formats import TEXT, check_archive, check_name, is_its_document, read_file
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading
+from orchestrator.data.corpus.limits import MAX_ROW_BYTES
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, VALIDATED, Selection
 from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.digest import RunningDigest

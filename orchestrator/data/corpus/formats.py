@@ -20,7 +20,8 @@ from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.embedded_pictures import may_have_pictures
 from orchestrator.data.corpus.encodings import as_utf8, is_binary, not_text
 from orchestrator.data.corpus.export_files import BESIDE_CHATS, chats_in, ratings_path, read_ratings
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading
+from orchestrator.data.corpus.limits import MAX_ROW_BYTES
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.streams import seekable, split_beginning
 from orchestrator.data.corpus.unpacking import DECOMPRESSORS, check_growth, decompressed
 from orchestrator.data.errors import BadDocumentError, DataError

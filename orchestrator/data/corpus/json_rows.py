@@ -17,10 +17,10 @@ from typing import Any, BinaryIO
 from orchestrator.data.corpus.conversations import Document, turns_in
 from orchestrator.data.corpus.encodings import not_utf8
 from orchestrator.data.corpus.field_paths import matching_names
-from orchestrator.data.corpus.reading import MAX_NESTING, MAX_ROW_BYTES, MAX_VALUES, Reading, row_too_large, too_deep
+from orchestrator.data.corpus.limits import MAX_NESTING, MAX_ROW_BYTES, MAX_VALUES, row_too_large, too_deep
+from orchestrator.data.corpus.reading import HELD_OUT_SPLITS, Reading
 from orchestrator.data.corpus.rows import documents_in, exporter_of, has_document, no_field
 from orchestrator.data.corpus.sniffing import LONGEST_TOKEN, may_go_on
-from orchestrator.data.corpus.splits import HELD_OUT_SPLITS
 from orchestrator.data.corpus.streams import BLOCK_BYTES
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic

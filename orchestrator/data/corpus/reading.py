@@ -1,4 +1,4 @@
-"""What the readers of all formats share: the user's choices, the limits, and the notes that they take."""
+"""What the readers of all formats share: the user's choices, and the notes that they take."""
 
 from __future__ import annotations
 
@@ -6,17 +6,12 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from orchestrator.data.chats.ratings import RatedDown
-from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 
 END_OF_TEXT = "<|endoftext|>"
 """The mark that ends a document with every tokenizer, as corpora such as TinyStories are shipped with it."""
-MAX_ROW_BYTES = 64 * 2**20
-"""A row is parsed whole, which takes up to six times its size."""
-MAX_VALUES = 2_000_000
-"""Texts, commas and brackets in a row of JSON. Each may become an object of 60 bytes."""
-MAX_NESTING = 100
-"""Levels of lists and objects in a row of JSON."""
+HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval", "evaluation")
+"""The held-out splits, as the Hugging Face Hub names them."""
 
 
 @dataclass(frozen=True)
@@ -37,16 +32,3 @@ class Reading:
     """Whether the source is `data.validation`, where a folder of held-out splits is what the user means."""
     held_out: frozenset[Hashable] = frozenset()
     """The `file_key` of each file of `data.left_out`."""
-
-
-def row_too_large(place: str, cause: str = "") -> DataError:
-    """Return the error for a row above the limit. `cause` is another possible fix."""
-    return DataError(
-        f"{place} begins a row of more than {MAX_ROW_BYTES >> 20} MiB, which is the limit; {cause}divide it into "
-        "several rows, or save its text as a text file."
-    )
-
-
-def too_deep(place: str) -> DataError:
-    """Return the error for a row that is nested too deeply."""
-    return DataError(f"{place} is nested more than {MAX_NESTING} levels deep, which is the limit; remove the row.")

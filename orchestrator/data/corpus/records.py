@@ -14,7 +14,8 @@ from html.parser import HTMLParser
 from typing import BinaryIO
 from xml.etree import ElementTree
 
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
+from orchestrator.data.corpus.limits import MAX_ROW_BYTES, row_too_large
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.sniffing import ARTICLE, ENVELOPE
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic

@@ -27,8 +27,8 @@ from orchestrator.data.corpus.conversations import (
 )
 from orchestrator.data.corpus.embedded_pictures import PICTURES, without_pictures
 from orchestrator.data.corpus.field_paths import MISSING, matching_names, paths_to, roots_of, value_at
+from orchestrator.data.corpus.limits import MAX_ROW_BYTES, row_too_large
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair, pair_in
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, row_too_large
 from orchestrator.data.corpus.tool_calls import without_filled_keys
 from orchestrator.data.corpus.turns import LeftOutError, Turn, ignored
 from orchestrator.data.errors import DataError

@@ -16,8 +16,8 @@ from typing import Any
 
 import yaml
 
-HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval", "evaluation")
-"""The held-out splits, as the Hugging Face Hub names them."""
+from orchestrator.data.corpus.reading import HELD_OUT_SPLITS
+
 TRAIN = re.compile(r"(?<![a-z])train(ing)?(?![a-z])")
 _TRAIN_OR_SET = re.compile(r"(?<![a-z])train(ing)?(set)?(?![a-z])")
 HELD_OUT = re.compile(rf"(?<![a-z])({'|'.join(HELD_OUT_SPLITS)}|h[eo]ld[_-]?out)(?:set)?(?![a-z])")

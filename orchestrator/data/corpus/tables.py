@@ -19,7 +19,8 @@ from typing import BinaryIO
 from orchestrator.data.corpus.conversations import Document, has_conversation
 from orchestrator.data.corpus.encodings import not_utf8
 from orchestrator.data.corpus.field_paths import matching_names
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
+from orchestrator.data.corpus.limits import MAX_ROW_BYTES, row_too_large
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.rows import USUAL_FIELDS, documents_in, has_document, no_field
 from orchestrator.data.corpus.sniffing import HEADER_LINES, SEPARATORS
 from orchestrator.data.errors import DataError

@@ -7,7 +7,8 @@ import os
 from collections.abc import Iterator
 from typing import Any, BinaryIO
 
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
+from orchestrator.data.corpus.limits import MAX_ROW_BYTES, row_too_large
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
