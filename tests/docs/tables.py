@@ -26,10 +26,10 @@ LIMITS = {
         "changes by `tessera set`, until a resume": "actors/steps/consensus/change_order.py:MAX_CHANGES",
     },
     "data": {
-        "a row": "orchestrator/data/corpus/limits.py:MAX_ROW_BYTES bytes",
-        "a conversation": "orchestrator/data/corpus/conversations.py:MAX_CONVERSATION_BYTES bytes",
+        "a row": "orchestrator/data/rows/limits.py:MAX_ROW_BYTES bytes",
+        "a conversation": "orchestrator/data/rows/conversations.py:MAX_CONVERSATION_BYTES bytes",
         "characters that a tokenizer takes as one word": "orchestrator/data/tokens/pieces.py:MAX_PIECE",
-        "a PDF or Word file": "orchestrator/data/corpus/document_files.py:MAX_BYTES bytes",
+        "a PDF or Word file": "orchestrator/data/formats/document_files.py:MAX_BYTES bytes",
         "pages of a PDF": "orchestrator/data/documents/pdf.py:MAX_PAGES",
         "a file that a member offers its club": "orchestrator/club/log/rules.py:MAX_FILE_BYTES bytes",
         "a config or participants file": "orchestrator/config/yaml_text.py:MAX_BYTES bytes",

@@ -11,8 +11,8 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY, DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.corpus.file_search import find_files
-from orchestrator.data.corpus.text import text_documents
 from orchestrator.data.digest import RunningDigest, digest
+from orchestrator.data.formats.text import text_documents
 from orchestrator.data.tokens.bpe import train_bpe
 from orchestrator.data.tokens.id_store import dtype_for
 from orchestrator.data.tokens.tokenised import cache_folder, open_tokenised

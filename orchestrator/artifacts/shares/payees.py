@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from orchestrator.data.corpus.encodings import as_utf8
+from orchestrator.data.formats.encodings import as_utf8
 
 MAX_BYTES = 4 << 20
 COLUMNS = ("participant", "payee")

@@ -21,8 +21,8 @@ from orchestrator.club.people.governance import Governance
 from orchestrator.club.versions.contributions import Contribution, Contributions, State, accepted_files
 from orchestrator.club.versions.version_sources import CHOSEN
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import Conversation
 from orchestrator.data.corpus.corpus import open_corpus
+from orchestrator.data.rows.conversations import Conversation
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.telemetry.incidents.waiting import only_way
 

@@ -11,7 +11,7 @@ from typing import Any
 from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import Conversation
+from orchestrator.data.rows.conversations import Conversation
 from orchestrator.data.tokens.answers import ConversationEncoder
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenised import TokenizerChoice

@@ -16,7 +16,7 @@ from typing import Any
 from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.club.versions.correction_length import CorrectionLength
-from orchestrator.data.corpus.encodings import as_utf8
+from orchestrator.data.formats.encodings import as_utf8
 
 # In a member's folder.
 FOLDER = "chat.feedback"

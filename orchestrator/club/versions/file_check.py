@@ -16,13 +16,13 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import printable
 from orchestrator.club.versions.contributions import MAX_BYTES, MAX_WAITING, Contribution, Contributions, State
 from orchestrator.club.versions.feedback import Feedback
+from orchestrator.club.versions.portable import write_portable
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import IS_PREFERENCE
-from orchestrator.data.corpus.pairs import PAIR_FIELD
-from orchestrator.data.corpus.portable import write_portable
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.rows.conversations import IS_PREFERENCE
+from orchestrator.data.rows.pairs import PAIR_FIELD
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.run.preparation.data_summary import file_lines, reading_lines

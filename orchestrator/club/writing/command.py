@@ -19,9 +19,9 @@ from orchestrator.club.writing.questions import Ask, Turns, Written, statements,
 from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
+from orchestrator.data.rows.conversations import Document
 from orchestrator.data.tokens.prompts import PromptEncoder
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.inference.evaluation.subjects import Question

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from orchestrator.data.corpus.conversations import Conversation
+from orchestrator.data.rows.conversations import Conversation
 
 Turns = list[dict[str, str]]
 Ask = Callable[[Sequence[Turns]], list[str]]

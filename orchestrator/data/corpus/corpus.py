@@ -17,18 +17,18 @@ from orchestrator.data.config import (
     DataConfig,
 )
 from orchestrator.data.corpus.bin_files import bin_files, megatron_file
-from orchestrator.data.corpus.conversations import Document
-from orchestrator.data.corpus.encodings import check_encoding
 from orchestrator.data.corpus.files import TextFiles, selected_files
 from orchestrator.data.corpus.hub import HubDataset
-from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import SavedDataset, saved_files
 from orchestrator.data.corpus.selection import file_key
 from orchestrator.data.corpus.speeches import speech_files
 from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.digest import digest_all
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.encodings import check_encoding
+from orchestrator.data.formats.reading import Reading
 from orchestrator.data.notes import Notes
+from orchestrator.data.rows.conversations import Document
 from orchestrator.environment.installation.run_configs import FACTS, ORDINARY
 
 

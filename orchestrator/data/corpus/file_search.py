@@ -17,9 +17,9 @@ from typing import Any, BinaryIO, cast
 from urllib.parse import quote
 
 from checkpoint.storage.urls import local_path, open_place
-from orchestrator.data.corpus.ranged_file import RangedFile, fetch_range
 from orchestrator.data.corpus.selection import Selection
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.ranged_file import RangedFile, fetch_range
 from sharding.pretrained.retries import retried
 
 _CONTENT_MARKS = ("ETag", "etag", "md5Hash", "content_md5", "blob_id", "xet_hash")

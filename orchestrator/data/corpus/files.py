@@ -17,18 +17,18 @@ from typing import BinaryIO
 
 from checkpoint.storage.job_folders import upload_root
 from checkpoint.storage.urls import open_place
-from orchestrator.data.corpus.conversations import Document
-from orchestrator.data.corpus.encodings import check_encoding
-from orchestrator.data.corpus.export_files import ratings_path, read_ratings
 from orchestrator.data.corpus.file_search import FoundFile, Listing, find_files, list_files
-from orchestrator.data.corpus.formats import TEXT, check_archive, check_name, is_its_document, read_file
-from orchestrator.data.corpus.limits import MAX_ROW_BYTES
-from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, VALIDATED, Selection
-from orchestrator.data.corpus.streams import seekable
 from orchestrator.data.digest import RunningDigest
 from orchestrator.data.errors import BadDocumentError, DataError, NoAnswersError, all_held_out
+from orchestrator.data.formats.encodings import check_encoding
+from orchestrator.data.formats.export_files import ratings_path, read_ratings
+from orchestrator.data.formats.formats import TEXT, check_archive, check_name, is_its_document, read_file
+from orchestrator.data.formats.reading import Reading
+from orchestrator.data.formats.streams import seekable
 from orchestrator.data.notes import Topic
+from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.limits import MAX_ROW_BYTES
 from sharding.pretrained.hub_client import client_fault
 from sharding.pretrained.wrong_files import WrongFileError, read_small
 

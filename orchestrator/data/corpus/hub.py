@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from orchestrator.data.corpus.conversations import Document
-from orchestrator.data.corpus.rows import documents_in
-from orchestrator.data.corpus.tool_calls import without_filled_keys
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
+from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.rows import documents_in
+from orchestrator.data.rows.tool_calls import without_filled_keys
 from sharding.pretrained.hub_client import client_fault
 
 

@@ -14,19 +14,19 @@ from typing import BinaryIO
 
 from orchestrator.data.chats.messenger_signs import names_person
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.corpus import Corpus, open_corpus
 from orchestrator.data.corpus.file_search import Listing
 from orchestrator.data.corpus.files import TextFiles, readable
-from orchestrator.data.corpus.formats import JSON, PARQUET, divisible_format
-from orchestrator.data.corpus.json_rows import has_rows_in_sequence, later_documents
-from orchestrator.data.corpus.parquet import read_parquet
-from orchestrator.data.corpus.ranged_file import PROBE_BYTES, expect
-from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.saved_dataset import SavedDataset
-from orchestrator.data.corpus.streams import BLOCK_BYTES, stream_of
 from orchestrator.data.digest import digest
+from orchestrator.data.formats.formats import JSON, PARQUET, divisible_format
+from orchestrator.data.formats.json_rows import has_rows_in_sequence, later_documents
+from orchestrator.data.formats.parquet import read_parquet
+from orchestrator.data.formats.ranged_file import PROBE_BYTES, expect
+from orchestrator.data.formats.reading import Reading
+from orchestrator.data.formats.streams import BLOCK_BYTES, stream_of
 from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.rows.conversations import Document
 
 _FILE_COST = 2**12
 """What opening a file takes, in bytes of reading."""

@@ -10,14 +10,14 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
-from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.file_search import Listing
 from orchestrator.data.corpus.files import TextFiles, readable
-from orchestrator.data.corpus.formats import check_pointer
-from orchestrator.data.corpus.reading import Reading
-from orchestrator.data.corpus.rows import has_document, no_field, table_documents
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.formats import check_pointer
+from orchestrator.data.formats.reading import Reading
 from orchestrator.data.notes import Topic
+from orchestrator.data.rows.conversations import Document
+from orchestrator.data.rows.rows import has_document, no_field, table_documents
 
 IDS = "input_ids"
 _STATE = "state.json"

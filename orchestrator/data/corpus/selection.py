@@ -13,10 +13,7 @@ import shlex
 from collections.abc import Callable, Collection, Hashable
 from typing import Any
 
-from orchestrator.data.corpus.export_files import BESIDE_CHATS, exports_in
-from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.side_files import PEEKED_BYTES, address_lists, is_about, side_arrays, side_files
-from orchestrator.data.corpus.sniffing import OWN, OWN_BEGINNING
 from orchestrator.data.corpus.splits import (
     CARD,
     MAX_CARD_BYTES,
@@ -27,6 +24,9 @@ from orchestrator.data.corpus.splits import (
     train_files,
 )
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.export_files import BESIDE_CHATS, exports_in
+from orchestrator.data.formats.reading import Reading
+from orchestrator.data.formats.sniffing import OWN, OWN_BEGINNING
 from orchestrator.data.notes import Topic
 
 SHARDS_MANIFEST = "tessera-shards.json"

@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from orchestrator.data.corpus.reading import HELD_OUT_SPLITS
+from orchestrator.data.formats.reading import HELD_OUT_SPLITS
 
 TRAIN = re.compile(r"(?<![a-z])train(ing)?(?![a-z])")
 _TRAIN_OR_SET = re.compile(r"(?<![a-z])train(ing)?(set)?(?![a-z])")

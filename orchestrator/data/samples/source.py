@@ -14,7 +14,6 @@ import numpy as np
 from actors.interface.token_source import TokenSource, TokenSourceOpener
 from orchestrator.data.addresses import is_off_this_machine
 from orchestrator.data.config import NO_CORPUS, DataConfig
-from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import (
@@ -27,6 +26,7 @@ from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.rows import fitted, rows_of
 from orchestrator.data.lessons.similar_questions import SimilarQuestions
 from orchestrator.data.row_lines import row_lines
+from orchestrator.data.rows.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.samples.conversations import (
     one_text,
     plan_conversations,

@@ -14,17 +14,17 @@ from typing import Any
 import numpy as np
 
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import Conversation, Document
 from orchestrator.data.corpus.corpus import Corpus
 from orchestrator.data.corpus.files import TextFiles
 from orchestrator.data.corpus.parts import Part
 from orchestrator.data.digest import digest, digest_all
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import MAX_KINDS, Notes, Topic
+from orchestrator.data.rows.conversations import Conversation, Document
 from orchestrator.data.stored.work_files import Extent, WorkFiles
 from orchestrator.data.tokens.id_writing import encode_documents, first_counted, text_of
+from orchestrator.data.tokens.preparation import documents_of
 from orchestrator.data.tokens.repeats import repeat_key
-from orchestrator.data.tokens.templated import documents_of
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, Tokenizer
 
 JOB = "job"

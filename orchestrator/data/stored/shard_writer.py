@@ -27,13 +27,13 @@ from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.store import TEMPORARY_PREFIX, Store
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.bin_files import BinFiles
-from orchestrator.data.corpus.conversations import Conversation, Document
 from orchestrator.data.corpus.corpus import Corpus, open_corpus
 from orchestrator.data.corpus.parts import Part, divide
 from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST
 from orchestrator.data.digest import digest, digest_all
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
+from orchestrator.data.rows.conversations import Conversation, Document
 from orchestrator.data.stored.bin_ids import open_files
 from orchestrator.data.stored.given_ids import tokenizer_of_ids
 from orchestrator.data.stored.id_segments import IdRange, copy_range, id_ranges, range_hash
@@ -66,7 +66,7 @@ from orchestrator.data.stored.work_files import Extent, Span, WorkFiles, receipt
 from orchestrator.data.tokens.id_store import dtype_for
 from orchestrator.data.tokens.id_writing import CONVERSATION_IDS, text_of
 from orchestrator.data.tokens.model_tokenizer import SENTENCEPIECE_FILE, sentencepiece_file
-from orchestrator.data.tokens.templated import begin_written, documents_of
+from orchestrator.data.tokens.preparation import begin_written, documents_of
 from orchestrator.data.tokens.tokenised import TokenizerChoice, cache_folder, empty_source
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer
 

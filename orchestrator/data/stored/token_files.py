@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 
 from orchestrator.data.corpus.bin_files import NUMPY_MAGIC, index_name
-from orchestrator.data.corpus.formats import check_pointer
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.formats import check_pointer
 from orchestrator.data.stored.place import Place
 from orchestrator.data.tokens.id_store import Tokens
 

@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 
 from actors.interface.token_source import Int32
-from orchestrator.data.corpus.conversations import Conversation
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
+from orchestrator.data.rows.conversations import Conversation
 from orchestrator.data.tokens.chat_template import TemplateError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.lost_pieces import mark_for

@@ -17,11 +17,11 @@ from typing import IO, Any
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
-from orchestrator.data.corpus.conversations import Conversation, Document
 from orchestrator.data.digest import RunningDigest, digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import corpus_fingerprint
 from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.rows.conversations import Conversation, Document
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.answers import ConversationEncoder
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer

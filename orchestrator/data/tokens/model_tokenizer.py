@@ -16,11 +16,11 @@ import tokenizers
 
 from checkpoint.storage.urls import local_path, open_place
 from orchestrator.data.config import TEMPLATE_ENDINGS, is_hub_name
-from orchestrator.data.corpus.encodings import decoded
 from orchestrator.data.corpus.files import MAX_WHOLE, read_whole, readable
-from orchestrator.data.corpus.formats import check_pointer
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.encodings import decoded
+from orchestrator.data.formats.formats import check_pointer
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
     DOCUMENT_START,

@@ -17,20 +17,20 @@ from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
 from checkpoint.storage.user_folders import user_folder
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.corpus import Corpus, identity, open_corpus
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError, all_held_out
 from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.rows.conversations import Document
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
 from orchestrator.data.tokens.id_writing import WrittenIds, text_of, write_ids
 from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer, with_template
-from orchestrator.data.tokens.repeats import REPEAT
-from orchestrator.data.tokens.templated import (
+from orchestrator.data.tokens.preparation import (
     documents_of,
     held_out_identities,
 )
+from orchestrator.data.tokens.repeats import REPEAT
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, Tokenizer, restore
 
 log = logging.getLogger(__name__)

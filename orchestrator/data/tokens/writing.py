@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from orchestrator.data.corpus.conversations import Conversation
-from orchestrator.data.corpus.turns import Turn, ignored, marks_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.rows.conversations import Conversation
+from orchestrator.data.rows.turns import Turn, ignored, marks_in
 from orchestrator.data.tokens.chat_template import TemplateError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.lost_pieces import ANSWER, CALLS, REASONING_KEYS, Piece, lost_pieces

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.data.corpus.encodings import decoded
+from orchestrator.data.formats.encodings import decoded
 from orchestrator.open_run.admission.door import folded
 from orchestrator.open_run.admission.messages import MAX_NAME_BYTES, name_error
 from sharding.parts import PartError, load_part

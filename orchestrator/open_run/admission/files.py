@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 from actors.participant.storage.state_dir import DOORS
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import ConfigError
-from orchestrator.data.corpus.encodings import decoded
+from orchestrator.data.formats.encodings import decoded
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.open_run.admission.door import DoorState
 from orchestrator.open_run.admission.line import PublicLine

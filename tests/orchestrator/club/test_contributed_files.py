@@ -11,8 +11,8 @@ from orchestrator.club.versions.contributions import Contributions, State
 from orchestrator.club.versions.correction_length import CorrectionLength
 from orchestrator.club.versions.feedback import CORRECTIONS, Feedback
 from orchestrator.club.versions.file_check import offer_file
+from orchestrator.club.versions.portable import write_portable
 from orchestrator.data.config import DataConfig, MixedSource
-from orchestrator.data.corpus.portable import write_portable
 from orchestrator.data.notes import Notes
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.output.console import PlainConsole

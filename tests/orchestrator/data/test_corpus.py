@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import content_hash, identity, open_corpus
 from orchestrator.data.corpus.standard_library import StandardLibrary
-from orchestrator.data.corpus.text import text_documents
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.text import text_documents
 
 
 def documents(source: str | Path, field: str = "text") -> list[bytes]:

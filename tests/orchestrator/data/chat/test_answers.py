@@ -7,8 +7,8 @@ from itertools import groupby
 import pytest
 
 from actors.interface.counted_tokens import plain_ids
-from orchestrator.data.corpus.conversations import Conversation, conversation_in
 from orchestrator.data.errors import DataError
+from orchestrator.data.rows.conversations import Conversation, conversation_in
 from orchestrator.data.tokens.answers import ConversationEncoder
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer

@@ -11,13 +11,13 @@ import pytest
 from actors.interface.counted_tokens import plain_ids
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import conversation_in
 from orchestrator.data.errors import DataError
+from orchestrator.data.rows.conversations import conversation_in
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.preparation.resolve import resolve_data
 from sharding.train_config import TrainConfig
-from tests.orchestrator.data.corpus.test_formats import parquet
+from tests.orchestrator.data.formats.test_formats import parquet
 
 TRAIN = TrainConfig(seq_len=80, microbatch_size=2, num_microbatches=3, validation_microbatches=2)
 PAIRS = [(f'Say {number}, "Zoë".', "so " * (number % 7) + str(number)) for number in range(20)]

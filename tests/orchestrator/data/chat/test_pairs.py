@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orchestrator.data.corpus.pairs import PAIR_FIELD, pair_in
-from orchestrator.data.corpus.reading import Reading
-from orchestrator.data.corpus.tables import read_table
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.reading import Reading
+from orchestrator.data.formats.tables import read_table
+from orchestrator.data.rows.pairs import PAIR_FIELD, pair_in
 from tests.orchestrator.data.chat.test_inputs import answer, user
 
 SYSTEM = {"role": "system", "content": "Be brief."}

@@ -9,10 +9,10 @@ import zipfile
 import pytest
 
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus.conversations import Conversation
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
+from orchestrator.data.rows.conversations import Conversation
 from orchestrator.run.preparation.data_summary import reading_lines
 
 

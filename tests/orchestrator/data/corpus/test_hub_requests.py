@@ -16,8 +16,8 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus import file_search
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.corpus.parts import divide
-from orchestrator.data.corpus.ranged_file import RangedFile
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.ranged_file import RangedFile
 from orchestrator.data.notes import Notes
 from sharding.pretrained import retries
 from tests.orchestrator.data.corpus.published import lines

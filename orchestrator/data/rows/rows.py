@@ -1,0 +1,245 @@
+"""Finds the document in a row of JSON, a table or a dataset: the text in one field, or a conversation."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from orchestrator.data.chats.assistants import OPEN_WEBUI, assistant_of, branch_of
+from orchestrator.data.chats.ratings import RatedDown
+from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.rows.conversations import (
+    BESIDE_TURNS,
+    FIELDS,
+    Conversation,
+    Document,
+    NullTextError,
+    TooLongError,
+    conversation_in,
+    field_name,
+    has_conversation,
+    is_preference,
+    preference_fields,
+    turns_in,
+)
+from orchestrator.data.rows.embedded_pictures import PICTURES, without_pictures
+from orchestrator.data.rows.field_paths import MISSING, matching_names, paths_to, roots_of, value_at
+from orchestrator.data.rows.limits import MAX_ROW_BYTES, row_too_large
+from orchestrator.data.rows.pairs import PAIR_FIELD, no_pair, pair_in
+from orchestrator.data.rows.tool_calls import without_filled_keys
+from orchestrator.data.rows.turns import LeftOutError, Turn, ignored
+
+USUAL_FIELDS = ("text", "content", "body", "document", "sentence", "story", "article", "review", "tweet", "code")
+"""Names that people give to the field with the text."""
+_LIST_OF_OBJECTS = re.compile(r"\[\s*\{")
+_NUMBERING = re.compile(r"(?i)(.*_)?(id|idx|index|label)|unnamed.*")
+_SHOWN_NAMES = 12
+_KINDS = {bool: "true or false", int: "a number", float: "a number", list: "a list", dict: "an object", str: "a text"}
+
+
+def has_document(names: Collection[Any], field: str) -> bool:
+    """Whether rows with these fields have a text or a conversation."""
+    if field == PAIR_FIELD:
+        return preference_fields(names) is not None
+    return bool(matching_names(names, field) or roots_of(names, field)) or has_conversation(list(names))
+
+
+def documents_in(
+    row: object, field: str, place: str, notes: Notes, *, is_table: bool = False, rated_down: RatedDown | None = None
+) -> Iterator[Document]:
+    """Yield the document of a row, or count the row as one without text. Raises DataError.
+
+    `is_table` says that the row is from a format whose cells are all texts. `rated_down` is that of `Reading`.
+    """
+    if isinstance(row, Mapping) and (program := exporter_of(row, field)):
+        branch = branch_of(row, place, rated_down or {})
+        notes.add_all({*branch.remarks, (Topic.EXPORTED, program)}, os.path.basename(place))
+        yield from exported_documents(branch.turns(), place, notes)
+        return
+    if isinstance(row, Mapping) and field != PAIR_FIELD and _is_of_export(row, field):
+        notes.add(Topic.OF_EXPORT, "", os.path.basename(place))
+    try:
+        documents = _pair(row, place, is_table) if field == PAIR_FIELD else (document_in(row, field, place),)
+    except LeftOutError as error:
+        notes.add(Topic.SKIPPED, str(error), os.path.basename(place))
+        return
+    if isinstance(documents[0], bytes):
+        plain, pictures = without_pictures(documents[0])
+        if pictures:
+            notes.add(Topic.REMOVED, PICTURES, os.path.basename(place), pictures)
+            documents = (plain if plain.strip() else b"",)
+    if not all(documents):
+        notes.add(Topic.SKIPPED, "with an empty or null text", os.path.basename(place))
+        return
+    if isinstance(documents[0], Conversation):
+        notes.add_all(documents[0].remarks, os.path.basename(place))
+    elif isinstance(row, Mapping) and len(row) > 1 and not FIELDS.isdisjoint(row.keys() - {field}):
+        notes.add_all(ignored(row, {*roots_of(row, field), field}), os.path.basename(place))
+    yield from documents
+
+
+def exporter_of(row: Mapping[Any, Any], field: str) -> str:
+    """Return the assistant that has exported a row; nothing if none has, or if `field` asks for another part of it."""
+    if not (program := assistant_of(row)) or field == PAIR_FIELD:
+        return ""
+    if program != OPEN_WEBUI and has_conversation(row, field):  # a data set that has kept its source beside its turns
+        return ""
+    return program if field.endswith("messages") or not roots_of(row, field) else ""
+
+
+def _is_of_export(row: Mapping[Any, Any], field: str) -> bool:
+    """Whether `field` names another part of an assistant's chat, or the chat is one of Open WebUI without its tree."""
+    chat = row.get("chat")
+    is_chat = bool(assistant_of(row)) or (isinstance(chat, Mapping) and "messages" in chat)
+    return is_chat and not has_conversation(row, field)
+
+
+def exported_documents(turns: list[Turn], place: str, notes: Notes) -> Iterator[Document]:
+    """Yield the conversation of an export. Nobody edits those, so one that cannot be learned is only counted."""
+    if not turns:
+        notes.add(Topic.SKIPPED, "without an answer to learn", os.path.basename(place))
+        return
+    try:
+        yield from documents_in({"messages": turns}, "", place, notes)
+    except TooLongError:
+        notes.add(Topic.SKIPPED, "above the limit of a conversation", os.path.basename(place))
+
+
+def table_documents(
+    names: Sequence[str], rows: Callable[[list[str]], Iterable[tuple[str, dict[str, Any]]]], field: str, notes: Notes
+) -> Iterator[Document]:
+    """Yield the documents of Parquet or of a saved data set. `rows` yields each row's place and these columns of it."""
+    columns = matching_names(names, field)
+    if not columns or not FIELDS.isdisjoint(map(field_name, names)):  # the start names the keys that are ignored
+        columns = list(names)
+    for place, row in rows(columns):
+        if any(isinstance(cell, str) and len(cell) > MAX_ROW_BYTES for cell in row.values()):
+            raise row_too_large(place)
+        yield from documents_in(without_filled_keys(row), field, place, notes)
+
+
+def _pair(row: object, place: str, is_table: bool) -> tuple[Document, ...]:
+    try:
+        is_blank = row is None or (isinstance(row, Mapping) and _is_blank(row))
+        return (b"",) if is_blank else pair_in(row, place, is_table=is_table)
+    except NullTextError:
+        return (b"",)
+
+
+def document_in(row: object, field: str, place: str) -> Document:
+    """Return the text in a row's field, or else its conversation; nothing if it is empty or null.
+
+    Raises DataError, which begins with `place`, when the row has neither.
+    """
+    if row is None or row == {}:
+        return b""
+    if not isinstance(row, Mapping):
+        if turns_in(row) is None:
+            raise DataError(f"{place} is {_kind(row)}, not an object with the field '{field}'; repair or remove it.")
+        row = {"messages": row}
+    if ("." in field or "," in field) and not matching_names(row, field):
+        return _at_paths(row, field, place)
+    text = row.get(field) if field else None
+    if isinstance(text, str):
+        if not _LIST_OF_OBJECTS.match(text) or (turns := turns_in(text)) is None:
+            return text.encode("utf-8", "replace")
+        row = {**row, field: turns}
+    if _is_blank(row) and has_conversation(row):
+        return b""
+    try:
+        if (conversation := conversation_in(row, field, place)) is not None:
+            return conversation
+    except NullTextError:
+        return b""
+    names = matching_names(row, field)
+    if len(names) == 1 and names != [field]:
+        return document_in(row, names[0], place)
+    if not isinstance(row.get(field), str | list) and (field not in row or isinstance(row[field], Mapping)):
+        wanted = (field, *USUAL_FIELDS, "messages", "conversations")
+        if (
+            not preference_fields(row)
+            and not row.keys() & set(USUAL_FIELDS) - {field}
+            and (path := next(paths_to(row, wanted), ""))
+        ):
+            if path == "chat.messages" and turns_in(value_at(row, path)):  # Open WebUI's export, without its tree
+                return _at_paths(row, path, place)
+            raise DataError(
+                f"{place} has no text in the field '{field}', but inside another; set data.field={path[:80]}."
+            )
+    return text_in(row, field, place)
+
+
+def _at_paths(row: Mapping[Any, Any], field: str, place: str) -> Document:
+    """Return the document of a row for a `data.field` that names a field inside another, or two fields."""
+    paths = field.split(",", 1)
+    values = [value_at(row, path) for path in paths]
+    for path, value in zip(paths, values, strict=True):
+        if value is MISSING:
+            raise no_field(place, path.strip(), list(row))
+    roots = roots_of(row, field)
+    beside = {name: one for name, one in row.items() if field_name(name) in BESIDE_TURNS and name not in roots}
+    chosen = dict(zip(("prompt", "completion"), values, strict=False)) if len(paths) > 1 else {field: values[0]}
+    if len(paths) == 1 and isinstance(parent := value_at(row, field.rpartition(".")[0]), Mapping):
+        beside |= {name: one for name, one in parent.items() if name in BESIDE_TURNS}
+    found = document_in(beside | chosen, "" if len(paths) > 1 else field, place)
+    if isinstance(found, Conversation):
+        return replace(found, remarks=found.remarks | ignored(row, {*roots, *beside}))
+    return found
+
+
+def _is_blank(row: Mapping[Any, object]) -> bool:
+    return all(cell is None or (isinstance(cell, str) and not cell.strip()) for cell in row.values())
+
+
+def text_in(row: object, field: str, place: str) -> bytes:
+    """Return the text in a row's field as UTF-8; nothing if it is null. Raises DataError when there is none."""
+    if not isinstance(row, Mapping) or field not in row:
+        raise no_field(place, field, list(row) if isinstance(row, Mapping) else [])
+    text = row[field]
+    if isinstance(text, str):
+        return text.encode("utf-8", "replace")
+    if text is None or text != text:  # pandas writes NaN for an empty cell
+        return b""
+    mend = "set data.field to a field with text, or repair the row"
+    if isinstance(text, list):
+        mend = "join its parts into one text, or write each as a turn with 'role' and 'content'"
+    elif isinstance(text, Mapping) and all(str(key).isdigit() for key in text):
+        mend = "if pandas has written it, use to_json(orient='records')"
+    raise DataError(f"{place} has no text in the field '{field}', but {_kind(text)}; {mend}.")
+
+
+def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> DataError:
+    """Return the error for a row or table with these names of fields. `more` is another possible fix."""
+    if field == PAIR_FIELD:
+        return no_pair(place)
+    if fields := preference_fields(names):
+        return is_preference(place, fields)
+    listed = sorted(map(str, names))
+    shown = [name if name.isprintable() and len(name) <= 40 else repr(name[:40]) for name in listed[:_SHOWN_NAMES]]
+    known = f" (it has: {', '.join(shown)}{', ...' * (len(listed) > _SHOWN_NAMES)})" if listed else ""
+    usual = next((name for one in USUAL_FIELDS for name in matching_names(listed, one) if name != field), "")
+    if usual:
+        mend = f"set data.field={usual.strip()}"
+    elif (FIELDS - BESIDE_TURNS) & set(listed):
+        mend = (
+            "set data.field, or for a conversation give it messages, prompt and completion, or instruction and output, "
+            "or name the fields of question and answer in it, with a comma between"
+        )
+    else:
+        mend = f"set data.field{more}, or leave it out"
+    is_numbered = any(_NUMBERING.fullmatch(name) for name in listed)
+    if len(names) == 2 and not is_numbered and all(str(name) in shown and "," not in str(name) for name in names):
+        both = shlex.quote("data.field=" + ",".join(map(str, names)))
+        mend = f"{mend.partition(', or name the fields')[0]} ({both} reads them as a question and its answer)"
+    elif len(listed) > 1 and not usual and "comma" not in mend:
+        mend += " (two names with a comma between them are a question and its answer)"
+    return DataError(f"{place} has no text in the field '{field}'{known}; {mend}.")
+
+
+def _kind(value: object) -> str:
+    return _KINDS.get(type(value), f"a value of the type {type(value).__name__}")
