@@ -1,4 +1,11 @@
-"""Training data: `corpus` reads text, `tokens` encodes it, `samples` makes microbatches.
+"""Training data, from the name in `data.source` to microbatches.
+
+    corpus/     finds and selects the files of a source
+    formats/    reads one file; `documents/` has PDF and Word, and `chats/` the exports of chat programs
+    rows/       finds the text or the conversation in a row
+    tokens/     encodes documents, once on each machine
+    stored/     shards, and other trainers' token ids
+    samples/    makes microbatches; `lessons/` has those of `train.objective=teach`
 
 Memory grows only with the names of files and the number of conversations. But one chat of a messenger, and one PDF or
 Word file, is held whole. A file of `zstd --long` needs its window, which is up to 2 GiB. Training directly on token ids
