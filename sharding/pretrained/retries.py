@@ -48,7 +48,7 @@ def is_broken_connection(error: BaseException) -> bool:
 
 
 def _error_of(state: RetryCallState) -> BaseException:
-    error = state.outcome and state.outcome.exception()
+    error = state.outcome.exception() if state.outcome else None
     assert error is not None
     return error
 
