@@ -6,20 +6,10 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-# These modules define the message classes that `Message` knows.
-import actors.steps.averaging.messages
-import actors.steps.checks.messages
-import actors.steps.consensus.leader_messages
-import actors.steps.consensus.membership_messages
-import actors.steps.consensus.messages
-import actors.steps.consensus.transfer_messages
-import actors.steps.durability.messages
-import actors.steps.forwarding.messages
-import actors.steps.pipeline.messages
-import actors.steps.state_transfer.messages  # noqa: F401
 from actors.interface.spec import ParticipantSections
 from actors.keeping.listing import FilesKept
 from actors.steps.schema.message import Channel, Message
+from actors.steps.sender_rules import all_rules
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
 from sharding.extensions import Hook
 
@@ -36,10 +26,9 @@ _EXTENSIONS: Hook[Callable[[ParticipantSections | None], list[type]]] = Hook(
 """Returns an extension's message classes for a run, or all of them for None. Each has a `channel`, as `Message` has."""
 
 
-def message_classes(base: type[Message] = Message) -> list[type[Message]]:
-    """Return all message classes, in the order of their names."""
-    found = [one for derived in base.__subclasses__() for one in (message_classes(derived) or [derived])]
-    return sorted(found, key=lambda one: one.__name__)
+def message_classes() -> list[type[Message]]:
+    """Return the step protocol's message classes, with those of its extensions, in the order of their names."""
+    return sorted(all_rules(), key=lambda kind: kind.__name__)
 
 
 CONTROL = tuple(kind for kind in message_classes() if kind.channel is Channel.CONTROL)

@@ -9,7 +9,7 @@ from typing import Protocol
 from actors.interface.counted_tokens import TRIMMED_TO, plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
 from actors.steps.averaging.formats import largest_rounded_chunk
-from actors.steps.averaging.messages import CodecSums, GradientSlice, SumTerm
+from actors.steps.averaging.messages import GradientSlice, RequestedChunk
 from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.timeline import follows, step_of
 from actors.steps.core.arrays import largest_chunk
@@ -140,8 +140,8 @@ class TensorAdmission:
                 if stage != own:
                     return f"values of stage {stage}, and this is stage {own}"
                 return self._weights(specs) if part is TransferKind.WEIGHTS else self._part(message, specs)
-            case SumTerm() | CodecSums():
-                if stage != own - isinstance(message, CodecSums):
+            case RequestedChunk():
+                if stage != own - message.stages_before:
                     return f"values of stage {stage}, and this is stage {own}"
                 return self._summed(message, specs)
             case _:
@@ -153,15 +153,15 @@ class TensorAdmission:
                 return extension
         return None
 
-    def _summed(self, message: SumTerm | CodecSums, specs: tuple[TensorSpec, ...]) -> str | None:
+    def _summed(self, message: RequestedChunk, specs: tuple[TensorSpec, ...]) -> str | None:
         """The protocol has asked for these, and checks their exact size."""
         if not self._spec.averaging.flowing or not self.gradient_length:
             return "no such values were asked for"
         if len(specs) == 1 and specs[0].dtype == "float32" and len(specs[0].shape) == 1:
             fits = 0 < specs[0].shape[0] <= min(largest_chunk(self.gradient_length), self.gradient_length)
             return None if fits else f"{_listed(specs)} is no chunk of a vector of {self.gradient_length}"
-        if isinstance(message, SumTerm) and self._spec.averaging.bits < 32:
-            return self._rounded(message.chunk, specs)
+        if message.rounded_chunk is not None and self._spec.averaging.bits < 32:
+            return self._rounded(message.rounded_chunk, specs)
         return "a part of a vector has to be one vector of float32"
 
     def _is_near(self, theirs: int, step_id: int) -> bool:

@@ -204,7 +204,7 @@ def _newest_events(log: EventLog) -> tuple[Event, ...]:
 
 
 def _disputes(context: StepContext) -> tuple[tuple[str, ...], ...]:
-    found = {tuple(sorted(map(context.name, (peer, *others)))) for peer, (_, others) in context.disputes.items()}
+    found = {tuple(sorted(map(context.name, (peer, *others)))) for peer, (_, others) in context.checks.disputes.items()}
     return tuple(sorted(found))
 
 

@@ -64,7 +64,7 @@ class StepDriver:
         self._faults = faults
         self._events: deque[events.Event] = deque()
         """The events that wait until the effects under way are carried out."""
-        protocol.forwarder.intercept = self._with_faults
+        protocol.context.mesh.intercept = self._with_faults
         self._busy = False
         self._on_broken = broken
         self._settled = settled

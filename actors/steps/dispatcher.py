@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -26,11 +26,12 @@ from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
+from actors.steps.leadership.quorum import Quorum
 from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.thin_messages import CARRIERS, ThinMessages
 from actors.steps.pipeline.messages import Forward
 from actors.steps.schema.message import AskingMessage, Channel, Message, SlotMessage, StepMessage
-from actors.steps.sender_rules import RULES, Rule
+from actors.steps.sender_rules import Rule, all_rules
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.messages import transfer_kind
 
@@ -41,6 +42,7 @@ MAX_BYTES = 512 << 20
 
 ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
     (Leader, LeaderElection, "the election may let this participant lead the slot, which the leader has to know first"),
+    (Quorum, LeaderElection, "users hear that the quorum is lost before they hear of the election that follows"),
     (
         LocalSnapshots,
         StateFetcher,
@@ -151,10 +153,18 @@ class Dispatcher:
         context: shared state; its `everyone` becomes all parts.
         parts: all parts of the protocol.
         arrange: changes the order in which parts see hooks; simulations prove with it that the order does not matter.
+        rules: sender rules that take the place of the usual ones.
     """
 
-    def __init__(self, context: StepContext, parts: Sequence[Part], arrange: Arrange = lambda parts: None) -> None:
+    def __init__(
+        self,
+        context: StepContext,
+        parts: Sequence[Part],
+        arrange: Arrange = lambda parts: None,
+        rules: Mapping[type[Message], Rule] | None = None,
+    ) -> None:
         self._context = context
+        self._rules = {**all_rules(), **(rules or {})}
         self._reorder_buffer = ReorderBuffer()
         self._named: set[tuple[str, type[Message]]] = set()
         """Peers that were reported because of a message of this class."""
@@ -173,10 +183,9 @@ class Dispatcher:
         """Handle an event, and all messages that this participant sends to itself because of it."""
         context = self._context
         self._dispatch(event)
-        while context.unwrapped and not context.failed:
-            self._receive(*context.unwrapped.popleft(), ())
+        while not context.failed and (unwrapped := context.mesh.next_unwrapped()) is not None:
+            self._receive(*unwrapped, ())
             self._settle()
-        context.unwrapped.clear()
         self._settle()
 
     def _settle(self) -> None:
@@ -233,8 +242,8 @@ class Dispatcher:
         (known.presumed.add if presumed else known.presumed.discard)(peer)
         known.reachable.add(peer)
         known.gone.pop(peer, None)
-        if known.presumed and not presumed and self._context.is_large:  # links form on demand, and this one has
-            known.contacts[peer] = self._context.now
+        if known.presumed and not presumed:
+            self._context.mesh.link_formed(peer)
         if not self._context.finished:
             self._everyone.peer_up(peer)
 
@@ -264,10 +273,10 @@ class Dispatcher:
     def _receive(self, peer: str, message: Any, payload: Payload) -> None:
         if peer in self._context.peers.reachable:
             self._context.peers.heard_at[peer] = self._context.now
-        if type(message) not in self._handlers:  # some parts exist only in a club, or only in one with several cuts
+        if type(message) not in self._handlers:  # a run has only the parts that it uses
             self._context.ignore("a message of another kind of run")
             return
-        rule = RULES[type(message)]
+        rule = self._rules[type(message)]
         if self._admits(peer, message, payload) and (rule is None or self._keeps(rule, peer, message)):
             handler = self._handlers[type(message)]
             if (part := transfer_kind(message)) is not None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from actors.steps.checks.parts import checking_parts
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.committed_view import CommittedView, Voter
@@ -29,8 +28,7 @@ from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.holding_record import HoldingRecord
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.pause_snapshots import PauseSnapshots
-from actors.steps.faults.keeper import FaultKeeper
-from actors.steps.forwarding.forwarder import Forwarder
+from actors.steps.extension import CoreParts, extensions_of
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.leadership.quorum import Quorum
@@ -54,10 +52,11 @@ from actors.steps.member.self_report import SelfReport
 from actors.steps.member.setting_changes import SettingChanges
 from actors.steps.member.stage_state import StageState
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
+from actors.steps.rounds.choice import RoundKinds
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.sender_rules import RULES
+from actors.steps.sender_rules import order_rule
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.provider import StateProvider
 from actors.steps.state_transfer.weight_transfer import WeightFetcher, WeightProvider
@@ -122,16 +121,18 @@ class StepProtocol:
         self._kept_vote: object = None
         self._kept_view: object = None
 
-        self._worker = worker = StageWorker(context)
+        extensions = extensions_of(context)
+        kinds = RoundKinds(context, [kind for extension in extensions for kind in extension.round_kinds])
+        self._worker = worker = StageWorker(context, kinds)
         self._quorum = quorum = Quorum(context)
         weights = WeightFetcher(context)
         saver = CheckpointSaver(context)
         provider = StateProvider(context)
         fetcher = StateFetcher(context, weights)
         origin = MicrobatchOrigin(context)
-        averaging = ReplicaRound(context, provider.forget_last)
+        averaging = ReplicaRound(context, provider.forget_last, kinds)
         self._averaging = averaging
-        self._leader = leader = Leader(context, saver)
+        self._leader = leader = Leader(context, saver, kinds)
         election = LeaderElection(context, leader, quorum)
         report = SelfReport(context, worker, lambda: averaging.progress)
         pauses = [PauseSnapshots(context)] if setup.members_return or setup.sites_return else []
@@ -147,10 +148,9 @@ class StepProtocol:
         copied_vote = CopiedVote(context, leader, election, quorum, report, is_copy=is_copy)
         copies = [copied_vote] if is_copy or setup.members_return else []
         self._awaited_labs = AwaitedLabs(context)
-        self.forwarder = Forwarder(context, signatures, RULES)
+        core = CoreParts(worker, averaging, leader, election, signatures)
         # Every part sees each hook. `ORDER` in dispatcher.py has the pairs whose order matters.
         parts = (
-            self.forwarder,
             RosterTransfer(context),
             DetailsTransfer(context),
             quorum,
@@ -171,7 +171,7 @@ class StepProtocol:
             acceptor,
             joiner_check,
             AbsentVoters(context),
-            *checking_parts(context, worker, averaging, leader, election),
+            *(part for extension in extensions for part in extension.parts(core)),
             *([self._awaited_labs] if setup.members_return else []),
             RunStop(context, saver, leader),
             weights,
@@ -179,9 +179,7 @@ class StepProtocol:
             HoldingRecord(context),
             EmptyStages(context),
             Glitches(context, averaging, report, leader),
-            FaultKeeper(context, leader.may_return),
             SettingChanges(context, leader),
-            *leader.lasting_parts,
             *pauses,
             *(
                 Handover(context, snapshots, worker.queue, saver)
@@ -191,7 +189,8 @@ class StepProtocol:
             ),
             *copies,
         )
-        self._dispatcher = Dispatcher(context, parts, arrange)
+        rule = order_rule(lambda order: kinds.current.fits(order))
+        self._dispatcher = Dispatcher(context, parts, arrange, {StartAveraging: rule})
         decisions.begin()
 
     # What other packages read
@@ -289,7 +288,7 @@ class StepProtocol:
         context = self._context
         context.now = now
         if type(event) is Received:
-            self.forwarder.note_contact(event.peer, event.message)
+            context.mesh.received(event.peer, event.message)
         if context.failed and is_about_details(event):  # the report of a stopped run is completed, too
             context.out = []
             self._dispatcher.handle(event)
@@ -303,7 +302,7 @@ class StepProtocol:
             context.timeouts.clear()
         effects[:0] = self._acceptor_state_to_save()
         self._dispatcher.thin_messages.thin(effects)
-        return self.forwarder.wrap(effects)
+        return context.mesh.wrap(effects)
 
     def _acceptor_state_to_save(self) -> list[Effect]:
         """If this event led to a promise or a vote, save it before its message is sent.

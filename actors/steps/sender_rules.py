@@ -6,38 +6,27 @@ checked where it is used: votes by `PaxosInstance`, decisions by `DecisionCheck`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from typing import Any
 
-from actors.steps.averaging.messages import (
-    CodecSums,
-    CodecSumsRequest,
-    GradientSlice,
-    SlicesLate,
-    SumsRefused,
-    SumTerm,
-    TermsRequest,
-)
-from actors.steps.checks import messages as checks
-from actors.steps.checks.rules import check_error, order_error
+from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus import leader_messages as leading
 from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as voting
 from actors.steps.consensus import transfer_messages as parts
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.founders import is_contributor
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as durability
-from actors.steps.forwarding import messages as forwarding
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_packed_work, is_profile
-from actors.steps.rounds.choice import in_flowing_run, kind_of
 from actors.steps.schema.bitmap import is_below
 from actors.steps.schema.message import Message
 from actors.steps.schema.packed_work import PackedWork
 from actors.steps.state_transfer import messages as transfer
+from sharding.extensions import Hook
 
 Rule = Callable[[StepContext, str, Any], str]
 """(Context, sender, message) -> what is wrong; empty if nothing is."""
@@ -48,7 +37,7 @@ def _report(context: StepContext, report: MemberReport) -> str:
         return f"it computes {report.tokens_per_s} tokens/s"
     if report.earlier is not None and not _is_own_work(context, report.earlier, len(report.earlier_losses)):
         return "its microbatches are not those of a round"
-    return _indices(context, report.counted)
+    return indices_error(context, report.counted)
 
 
 def _is_own_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
@@ -56,7 +45,8 @@ def _is_own_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
     return len(packed.names) == 1 and packed.fits(min(steps, setup.averaging.interval), setup.num_microbatches, 1)
 
 
-def _indices(context: StepContext, indices: Iterable[int], purpose: Purpose = Purpose.TRAIN) -> str:
+def indices_error(context: StepContext, indices: Iterable[int], purpose: Purpose = Purpose.TRAIN) -> str:
+    """Return which of these microbatches does not exist; empty if all do."""
     setup = context.setup
     validations = setup.codec_steps.most_validations(setup.validation_microbatches)
     count = setup.most_microbatches if purpose is Purpose.TRAIN else validations
@@ -82,7 +72,7 @@ def _ready(context: StepContext, sender: str, message: leading.ReadyToCommit) ->
         return "its microbatches are not those of a round"
     if not message.tally.is_plausible(len(message.all_counted) * context.setup.train.microbatch_size // 2):
         return "it has margins of more pairs than it has counted"
-    return _indices(context, message.counted)
+    return indices_error(context, message.counted)
 
 
 def _averages(context: StepContext, sender: str, message: leading.StartAveraging) -> str:
@@ -105,9 +95,7 @@ def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
     bitmaps = order.bitmaps or {}
     if len(bitmaps) > len(context.view.members) or not all(is_below(one, count) for one in bitmaps.values()):
         return False
-    if order.packed is not None and not is_packed_work(context, order.packed, order.length):
-        return False
-    return kind_of(context).fits(order)
+    return order.packed is None or is_packed_work(context, order.packed, order.length)
 
 
 def _speed(context: StepContext, sender: str, message: leading.SpeedChanged) -> str:
@@ -149,13 +137,13 @@ def _hop(context: StepContext, route: PlannedRoute, place: int) -> str:
 def _forward(context: StepContext, sender: str, message: pipeline.Forward) -> str:
     if sender != _hop(context, message.route, message.stage - 1):
         return "the microbatch does not come from the participant before on its route"
-    return _indices(context, [message.index], message.purpose)
+    return indices_error(context, [message.index], message.purpose)
 
 
 def _backward(context: StepContext, sender: str, message: pipeline.Backward) -> str:
     if sender != _hop(context, message.route, message.stage + 1):
         return "the gradient does not come from the participant after on its route"
-    return _indices(context, [message.index])
+    return indices_error(context, [message.index])
 
 
 def _pipeline_done(context: StepContext, sender: str, message: pipeline.PipelineDone) -> str:
@@ -167,24 +155,12 @@ def _microbatch_done(context: StepContext, sender: str, message: pipeline.Microb
     """The last participant reports it if it cannot reach the origin."""
     if sender != message.route.origin and _pipeline_done(context, sender, message):  # type: ignore[arg-type]
         return "the microbatch neither begins nor ends there"
-    return _indices(context, [message.index], message.purpose)
+    return indices_error(context, [message.index], message.purpose)
 
 
 def _microbatch_late(context: StepContext, sender: str, message: pipeline.MicrobatchLate) -> str:
     places = (message.route.origin, *message.route.replicas)
     return "" if sender in places and message.peer in places else "the microbatch does not pass there"
-
-
-def _from_founder(context: StepContext, sender: str, message: object) -> str:
-    return "only founders say that" if is_contributor(context, sender) else in_flowing_run(context, sender, message)
-
-
-def _in_open_run(context: StepContext, sender: str, message: object) -> str:
-    return "" if context.setup.layout.reserved_stages else in_flowing_run(context, sender, message)
-
-
-def _pass_log(context: StepContext, sender: str, message: pipeline.PassLog) -> str:
-    return in_flowing_run(context, sender, message) or _indices(context, (*message.forwards, *message.counted))
 
 
 RULES: dict[type[Message], Rule | None] = {
@@ -214,7 +190,6 @@ RULES: dict[type[Message], Rule | None] = {
     membership.RemoveVoters: None,
     membership.RequestDenied: None,
     membership.Abort: None,
-    membership.GrantPardon: check_error,
     membership.ChangeSettings: None,
     pipeline.Forward: _forward,
     pipeline.Backward: _backward,
@@ -223,27 +198,7 @@ RULES: dict[type[Message], Rule | None] = {
     pipeline.MicrobatchLate: _microbatch_late,
     pipeline.Glitched: None,
     pipeline.NotFiniteReceived: None,
-    pipeline.PassLog: _pass_log,
-    pipeline.LeftOut: _in_open_run,
     GradientSlice: None,
-    SlicesLate: in_flowing_run,
-    TermsRequest: _from_founder,
-    SumTerm: in_flowing_run,
-    SumsRefused: _from_founder,
-    CodecSumsRequest: in_flowing_run,
-    CodecSums: _from_founder,
-    checks.CheckRequest: order_error,
-    checks.RecordRequest: order_error,
-    checks.Recorded: order_error,
-    checks.RecordMissing: order_error,
-    checks.CheckResult: check_error,
-    checks.PartAccusation: check_error,
-    checks.InputsDisputed: check_error,
-    checks.Accusation: check_error,
-    checks.Dispute: check_error,
-    forwarding.Relayed: None,
-    forwarding.Spread: None,
-    forwarding.Arrived: None,
     transfer.StateRequest: None,
     transfer.StateOffer: None,
     transfer.ChunkRequest: None,
@@ -266,3 +221,24 @@ RULES: dict[type[Message], Rule | None] = {
     durability.StoreAccess: None,
 }
 """Message class -> its rule; None if it asks for something, or if what it says is checked elsewhere."""
+
+
+_EXTENSION_RULES: Hook[Mapping[type[Message], Rule | None]] = Hook("actors.steps", "message_hooks", "RULES")
+
+
+@cache
+def all_rules() -> Mapping[type[Message], Rule | None]:
+    """Return `RULES` with those of all extensions. Its keys are all messages of the step protocol."""
+    return {kind: rule for rules in (RULES, *_EXTENSION_RULES.all()) for kind, rule in rules.items()}
+
+
+def order_rule(fits: Callable[[leading.StartAveraging], bool]) -> Rule:
+    """Return the rule of `StartAveraging`, with `RoundKind.fits` of the round under way."""
+
+    def rule(context: StepContext, sender: str, order: leading.StartAveraging) -> str:
+        wrong = _averages(context, sender, order)
+        if not wrong and order.has_local_steps and not fits(order):
+            return "its microbatches are not those of a round"
+        return wrong
+
+    return rule

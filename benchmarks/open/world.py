@@ -25,13 +25,14 @@ from typing import Any, Self
 import numpy as np
 
 from actors.shards.recompute import cost_of
-from actors.steps.averaging.messages import AllReducePhase, CodecSums, GradientSlice, SumTerm
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.core import effects, events
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import COUNTED, JobKind, Purpose
+from actors.steps.open_run.messages import CodecSums, SumTerm
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory

@@ -35,7 +35,7 @@ def test_preferences_with_frozen_weights_dropout_token_rows_and_checks_give_an_a
     config = resolved(DPO, *LORA, *features, "layout.replicas=2", "train.steps=2", "checkpoint.url=kept")
     with world_of(config) as world:
         assert losses(records(world)) == pytest.approx(losses(in_one_process(config)), abs=1e-5)
-        assert not any(one.participant.context.disputes for one in world.up())
+        assert not any(one.participant.context.checks.disputes for one in world.up())
     export_model(open_saved_model("kept"), Path("adapter"), adapter=True)
     export_model(open_saved_model("kept"), Path("merged"))
     ids = IDS % 8

@@ -12,7 +12,7 @@ from actors.steps.averaging.messages import PartSize
 from actors.steps.checks import verdict
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.pipeline.messages import PassLog
+from actors.steps.open_run.messages import PassLog
 from actors.steps.rounds.flowing.ledger import RoundLedger
 from actors.steps.rounds.flowing.part_rules import FlowPartRules
 from actors.steps.rounds.flowing.phases import FlowWorkPhase

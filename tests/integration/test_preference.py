@@ -107,7 +107,7 @@ def test_the_mesh_computes_what_one_process_does(settings, error):
     with world_of(config) as world:
         assert losses(records(world)) == pytest.approx(losses(in_one_process(config)), abs=error)
         assert not any(
-            one.participant.context.disputes or one.participant.context.decision.convicted for one in world.up()
+            one.participant.context.checks.disputes or one.participant.context.decision.convicted for one in world.up()
         )
 
 

@@ -70,7 +70,7 @@ def test_the_mesh_computes_what_one_process_does_although_a_replica_dies(setting
     with world_of(config) as world:
         kill_after_work(world, 1, 1)
         ours = records(world)
-        assert not any(one.participant.context.disputes for one in world.up())
+        assert not any(one.participant.context.checks.disputes for one in world.up())
     theirs = in_one_process(config)
     assert losses(ours) + set_losses(ours) == pytest.approx(losses(theirs) + set_losses(theirs), abs=1e-4)
     assert ours[-1].set_losses[2] > 0.01 and ours[-1].validation_loss == pytest.approx(sum(ours[-1].set_losses) / 3)

@@ -128,9 +128,10 @@ def test_a_command_starts_without_what_it_may_not_need(first: str, spared: set[s
     assert len(imported) > 20 and not spared & set(imported)
 
 
-def test_the_kinds_of_round_do_not_know_each_other_and_one_place_chooses() -> None:
-    kinds = {"actors.steps.rounds.exact", "actors.steps.rounds.flowing"}
-    users = {folder for folder, imported in folder_graph(modules()).items() if imported & kinds}
-    assert {folder for folder in users if folder.startswith("actors.steps")} == {"actors.steps.rounds"}
-    asking = {module.name for module in inside("actors") if "context.flows" in module.text}
-    assert asking == {"actors.steps.rounds.choice"}
+@pytest.mark.parametrize("extension", ["checks", "large_mesh", "open_run"])
+def test_the_core_of_the_step_protocol_imports_no_extension(extension: str) -> None:
+    extensions = tuple(f"actors.steps.{name}." for name in ("checks", "large_mesh", "open_run"))
+    core = [module for module in inside("actors.steps") if not f"{module.name}.".startswith(extensions)]
+    assert len(core) > 50
+    for module in core:
+        assert not [name for name in module.imports() if name.startswith(f"actors.steps.{extension}")], module.name

@@ -26,6 +26,7 @@ from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.planned_route import PlannedRoute, RouteTable
 from actors.steps.durability import messages as durability
 from actors.steps.forwarding import messages as forwarding
+from actors.steps.open_run import messages as open_run
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.schema.message import Message
 from actors.steps.schema.packed_work import PackedWork
@@ -70,10 +71,10 @@ FOUNDERS_MESSAGES: tuple[type[Message], ...] = (
     leading.Plan,
     leading.StartAveraging,
     membership.ChangeSettings,
-    pipeline.LeftOut,
-    averaging.TermsRequest,
-    averaging.SumsRefused,
-    averaging.CodecSums,
+    open_run.LeftOut,
+    open_run.TermsRequest,
+    open_run.SumsRefused,
+    open_run.CodecSums,
     durability.PartWritten,
     durability.StageComplete,
     durability.CheckpointAnnounced,
@@ -143,16 +144,16 @@ SUBJECTS: dict[type, Subjects] = {
     pipeline.MicrobatchLate: Subjects(sender="step_id index purpose", others="route peer"),
     pipeline.Glitched: Subjects(sender="step_id number"),
     pipeline.NotFiniteReceived: Subjects(sender="step_id number purpose index", others="peer"),
-    pipeline.PassLog: Subjects(
+    open_run.PassLog: Subjects(
         sender="step_id opening process place forwards counted losses total newest_place is_cold is_closed is_void"
     ),
     PlannedRoute: Subjects(others="plan origin replicas holders"),
     # Averages
     averaging.GradientSlice: Subjects(sender="step_id slot ballot number phase chunk part", proven="signed signature"),
     averaging.PartSize: Subjects(sender="count norm steps length"),
-    averaging.SlicesLate: Subjects(sender="step_id attempt", others="late"),
-    averaging.SumTerm: Subjects(sender="step_id attempt chunk", proven="peer signature"),
-    averaging.CodecSumsRequest: Subjects(sender="step_id average_hash piece"),
+    open_run.SlicesLate: Subjects(sender="step_id attempt", others="late"),
+    open_run.SumTerm: Subjects(sender="step_id attempt chunk", proven="peer signature"),
+    open_run.CodecSumsRequest: Subjects(sender="step_id average_hash piece"),
     # Checks of work
     checks.CheckRequest: Subjects(sender="step_id", others="order"),
     checks.RecordRequest: Subjects(sender="step_id", proven="order"),

@@ -32,10 +32,10 @@ from typing import Any, TypeVar
 import numpy as np
 
 from actors.steps.averaging.formats import AverageFormat, ExactFormat, RoundedFormat, squares_of
-from actors.steps.averaging.grid import Grid
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.core.arrays import Chunk, Float32, average_digest, digest
+from actors.steps.core.policies import ReduceTree
 from actors.steps.schema.signed_sum import SignedSum
 
 T = TypeVar("T")
@@ -122,7 +122,7 @@ class AllReduce:
         key: int = 0,
         weights: tuple[int, ...] = (),
         signed: bool = False,
-        grid: Grid | None = None,
+        grid: ReduceTree | None = None,
         final: Sequence[Chunk] = (),
         resumable: bool = False,
     ) -> None:

@@ -18,6 +18,7 @@ from functools import cached_property, lru_cache
 from itertools import accumulate
 from operator import mul
 
+from actors.steps.averaging.ownership import MAX_WEIGHT, WORTHWHILE, sent_vectors
 from actors.steps.consensus.flow_orders import MOST_FLOWING_PARTS
 from actors.steps.core.step_state import StepContext
 
@@ -143,3 +144,17 @@ def grid_for(replicas: int, links: int) -> Grid | None:
         found.append(Grid(replicas, (replicas // side ** (levels - 1), *(side,) * (levels - 1))))
     found = [grid for grid in found if grid.sides[0] > 1]
     return min(found, key=lambda grid: max(grid.links, links), default=None)
+
+
+def grid_time(rates: Sequence[float], left_over: int) -> float:
+    """Return the time for a vector of size 1 in a grid that leaves the slowest replicas over. `rates` ascend."""
+    return max(1 / rates[0], sent_vectors(1 / (len(rates) - left_over), len(rates)) / rates[left_over])
+
+
+def grid_weights(rates: Sequence[float]) -> tuple[int, ...]:
+    """Return the weights for a grid: 0 for the replicas that should add nothing; none if that gains too little."""
+    ascending = sorted(rates)
+    left_over = min(range(len(rates) // 2 + 1), key=lambda count: grid_time(ascending, count))
+    if grid_time(ascending, left_over) >= WORTHWHILE * grid_time(ascending, 0):
+        return ()
+    return tuple(MAX_WEIGHT * (rate >= ascending[left_over]) for rate in rates)

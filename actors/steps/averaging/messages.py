@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import ClassVar
 
 from actors.steps.schema.message import ADDED, Channel, StepMessage
 from actors.steps.schema.signed_sum import SignedSum
@@ -55,79 +56,13 @@ class GradientSlice(StepMessage):
     """The sender's signature of its own values, if the stage's sums are checked."""
 
 
-@dataclass(frozen=True)
-class SlicesLate(StepMessage):
-    """To the leader of a flowing round: these replicas are far behind the others. With none, they have caught up."""
+class RequestedChunk:
+    """A base of extensions' messages that bring one chunk of a vector on request. It says which tensor is admitted."""
 
-    step_id: int
-    attempt: tuple[int, int, int]
-    """Slot, ballot and number of the order that began the attempt."""
-    late: tuple[str, ...]
+    stages_before: ClassVar[int] = 0
+    """How far the sender's stage is before the receiver's."""
 
-
-@dataclass(frozen=True)
-class TermsRequest(StepMessage):
-    """From a stage's checker to a chunk's owner: send what you have added."""
-
-    is_direct = True
-
-    step_id: int
-    attempt: tuple[int, int, int]
-    chunk: int
-
-
-@dataclass(frozen=True)
-class SumTerm(StepMessage):
-    """One of the answers, with one replica's values beside it: as they have come, or the owner's own as float32."""
-
-    channel = Channel.AVERAGING
-
-    step_id: int
-    attempt: tuple[int, int, int]
-    chunk: int
-    peer: str
-    signature: bytes
-    """That of the slice; empty for the owner's own values."""
-
-
-class SumFault(StrEnum):
-    """Why a founder refuses an average."""
-
-    WRONG = "wrong"
-    """A sum is not that of its terms."""
-    UNPROVEN = "unproven"
-    """The terms of a sum have not come in time."""
-    OVERSIZED = "oversized"
-    """The average is larger than honest parts can make it."""
-
-
-@dataclass(frozen=True)
-class SumsRefused(StepMessage):
-    """From a founder to the voters: an attempt is spoilt by this replica."""
-
-    step_id: int
-    attempt: tuple[int, int, int]
-    peer: str
-    fault: SumFault
-
-
-@dataclass(frozen=True)
-class CodecSumsRequest(StepMessage):
-    """To a `SumsSource`: send one piece of the sums."""
-
-    is_direct = True
-
-    step_id: int
-    average_hash: str
-    piece: int
-
-
-@dataclass(frozen=True)
-class CodecSums(StepMessage):
-    """The answer, with its tensor beside it."""
-
-    channel = Channel.AVERAGING
-
-    step_id: int
-    average_hash: str
-    piece: int
+    @property
+    def rounded_chunk(self) -> int | None:
+        """The number of the chunk, if its values may be rounded; None if they are always float32."""
+        return None

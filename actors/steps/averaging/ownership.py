@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Sequence
 from functools import lru_cache
 
-from actors.steps.averaging.grid import Grid
+from actors.steps.core.policies import ReduceTree
 
 MAX_WEIGHT = 16
 """The weight of the replica that owns most. A replica's share is its weight over the sum of the weights."""
@@ -95,25 +95,11 @@ def _rounded(shares: Sequence[float], most: int) -> tuple[int, ...]:
     return tuple(round(most * share / largest) for share in shares)
 
 
-def grid_time(rates: Sequence[float], left_over: int) -> float:
-    """Return the time for a vector of size 1 in a grid that leaves the slowest replicas over. `rates` ascend."""
-    return max(1 / rates[0], sent_vectors(1 / (len(rates) - left_over), len(rates)) / rates[left_over])
-
-
-def grid_weights(rates: Sequence[float]) -> tuple[int, ...]:
-    """Return the weights for a grid: 0 for the replicas that should add nothing; none if that gains too little."""
-    ascending = sorted(rates)
-    left_over = min(range(len(rates) // 2 + 1), key=lambda count: grid_time(ascending, count))
-    if grid_time(ascending, left_over) >= WORTHWHILE * grid_time(ascending, 0):
-        return ()
-    return tuple(MAX_WEIGHT * (rate >= ascending[left_over]) for rate in rates)
-
-
 def owner_of(
     chunk: int,
     group: Sequence[str],
     weights: tuple[int, ...] = (),
-    grid: Grid | None = None,
+    grid: ReduceTree | None = None,
     *,
     staggered: bool = False,
 ) -> str:

@@ -7,6 +7,7 @@ from actors.steps.checks.messages import Accusation
 from actors.steps.checks.verdict import grounds, proves
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import GrantPardon
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.pardon_rules import is_valid
 from actors.steps.core.part import Part, on_message, on_timer
@@ -19,7 +20,7 @@ class Convictions(Part):
     """Keeps evidence until a decision has it. Voters accept nothing more from a member against which they have any.
 
     Args:
-        context: shared state; `context.evidence` is written here.
+        context: shared state.
         leader: proposes the conviction.
         election: replaces a leader that is accused.
     """
@@ -28,12 +29,16 @@ class Convictions(Part):
         super().__init__(context)
         self._leader = leader
         self._election = election
+        self.evidence: dict[str, Evidence] = {}
+        """Participants whose work is proven wrong, and that no decision has convicted yet."""
+        self.pardon: Pardon | None = None
+        """The owner's pardon that no decision has granted yet."""
         self._own: set[str] = set()
         """Members against which this one has collected the evidence."""
 
     def accuse(self, evidence: Evidence) -> None:
         """Take valid evidence that this participant has collected."""
-        if evidence.peer not in self._context.evidence:
+        if evidence.peer not in self.evidence:
             self._own.add(evidence.peer)
             self._context.send(self._context.me.peer_id, Accusation(evidence))
 
@@ -42,12 +47,12 @@ class Convictions(Part):
         """Take evidence if it convicts."""
         context = self._context
         evidence = message.evidence
-        if evidence.peer in context.evidence:
+        if evidence.peer in self.evidence:
             return
         if not proves(context.proofs, context.decision, evidence):
             context.ignore("evidence that convicts nobody")
             return
-        context.evidence[evidence.peer] = evidence
+        self.evidence[evidence.peer] = evidence
         self.press()
 
     @on_timer("evidence")
@@ -55,14 +60,14 @@ class Convictions(Part):
         """Tell those who decide, again after each heartbeat, and see to it that the leader can act."""
         context = self._context
         me = self._context.me.peer_id
-        if not context.evidence:
+        if not self.evidence:
             return
         context.timeouts.after(context.now, ("evidence",), context.setup.heartbeat_s, "")
-        for accused, evidence in context.evidence.items():
+        for accused, evidence in self.evidence.items():
             voters = {one.peer_id for one in context.view.voting} if accused in self._own else set()
             for peer in sorted((voters | {context.leader.peer_id}) & context.peers.reachable - {me}):
                 context.send(peer, Accusation(evidence))
-        if context.leader.peer_id not in context.evidence:
+        if context.leader.peer_id not in self.evidence:
             self._leader.consider()
         elif context.leader.peer_id == me:
             self._leader.stop()
@@ -76,7 +81,7 @@ class Convictions(Part):
         if not is_valid(context, message.pardon):
             context.ignore("a pardon that is not the owner's, or for no conviction")
             return
-        context.pardon = message.pardon
+        self.pardon = message.pardon
         context.pass_to_voters(peer, message)
         self._leader.consider_soon()
 
@@ -86,8 +91,8 @@ class Convictions(Part):
         decision = change.decision
         for peer in sorted({*change.before.convicted} - {*decision.convicted}):
             context.notify(MemberPardoned(context.name(peer), peer))
-        if context.pardon is not None and not is_valid(context, context.pardon):
-            context.pardon = None
+        if self.pardon is not None and not is_valid(context, self.pardon):
+            self.pardon = None
         for peer in decision.newly_convicted(change.before):
             context.process.leaving |= peer == context.me.peer_id
             if (member := change.view_before.member(peer)) is not None:
@@ -95,7 +100,5 @@ class Convictions(Part):
             for evidence in decision.evidence:  # one that has missed that decision does not know step and grounds
                 if evidence.peer == peer:
                     context.notify(MemberConvicted(decision.step, context.name(peer), peer, grounds(evidence)))
-        context.evidence = {
-            peer: one for peer, one in context.evidence.items() if proves(context.proofs, decision, one)
-        }
-        self._own &= context.evidence.keys()
+        self.evidence = {peer: one for peer, one in self.evidence.items() if proves(context.proofs, decision, one)}
+        self._own &= self.evidence.keys()

@@ -12,7 +12,6 @@ from actors.steps.core.founders import is_contributor
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.step_state import StepContext
-from actors.steps.faults.judge import enter_fault, hear
 
 REMINDER_STEPS = 100
 """A dispute about one member is told once in this many steps."""
@@ -26,10 +25,12 @@ LASTING_PARTS = 5
 
 
 class Disputes(Part):
-    """Passes disputes to other members, as the owner does not see the events of a guest. Writes `context.disputes`."""
+    """Passes disputes to other members, as the owner does not see the events of a guest."""
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
+        self.told: dict[str, tuple[int, tuple[str, ...]]] = {}
+        """Member -> a step in which other replicas have disagreed with it, and those replicas."""
         self._unconfirmed: dict[str, set[str]] = {}
         """Contributor -> the members about which it alone has told in this round."""
         self._in_a_row: dict[tuple[str, bool], list[int]] = {}
@@ -38,8 +39,8 @@ class Disputes(Part):
     def decided(self, change: DecisionChange) -> None:
         """Forget disputes about those that are gone, or convicted."""
         context = self._context
-        for peer in [peer for peer in context.disputes if context.view.member(peer) is None]:
-            del context.disputes[peer]
+        for peer in [peer for peer in self.told if context.view.member(peer) is None]:
+            del self.told[peer]
         for peer, of_parts in list(self._in_a_row):
             has_agreed = of_parts and change.next_step and self._in_a_row[peer, of_parts][-1] != change.before.step
             if has_agreed or change.rolled_back or change.convicts or context.view.member(peer) is None:
@@ -80,15 +81,14 @@ class Disputes(Part):
         context = self._context
         # What a twin says is a statement like any other.
         heard = [other == context.me.peer_id or self._hear(other, peer) for other in others]
-        if any(heard) and self._is_news(peer) and peer not in context.evidence:
+        if any(heard) and self._is_news(peer) and peer not in context.checks.evidence:
             dispute = Dispute(peer, others[:MAX_NAMED], of_parts, in_round)
             self._tell_owner(context.me.peer_id, dispute)
-            (context.send_voters if len(context.view.members) > context.setup.max_links else context.send_members)(
-                dispute
-            )
+            send = context.send_voters if context.is_large else context.send_members
+            send(dispute)
 
     def _is_news(self, peer: str) -> bool:
-        known = self._context.disputes.get(peer)
+        known = self.told.get(peer)
         return known is None or not known[0] <= self._context.step < known[0] + REMINDER_STEPS
 
     @on_message(Dispute)
@@ -106,21 +106,21 @@ class Disputes(Part):
             named = self._unconfirmed.setdefault(sender, set())
             named.add(message.peer)
             if len(named) > MAX_UNCONFIRMED:
-                enter_fault(context, sender, Fault.UNCONFIRMED, "it disputes the work of many members")
+                context.trust.enter_fault(sender, Fault.UNCONFIRMED, "it disputes the work of many members")
 
     def _hear(self, witness: str, peer: str) -> bool:
-        return hear(self._context, witness, peer, Fault.WRONG, has_cost=False)
+        return self._context.trust.hear(witness, peer, Fault.WRONG, has_cost=False)
 
     def _hear_of_twin(self, witness: str, twin: str) -> bool:
         """A dispute accuses a twin, too: of a false finding."""
-        return hear(self._context, witness, twin, Fault.FALSE_CLAIM, has_cost=False)
+        return self._context.trust.hear(witness, twin, Fault.FALSE_CLAIM, has_cost=False)
 
     def _tell_owner(self, sender: str, message: Dispute) -> None:
         """Nothing proves what the sender says, so the event names it."""
         context = self._context
         others = message.others[:MAX_NAMED]
         if all(context.view.member(one) for one in (message.peer, *others)) and self._is_news(message.peer):
-            context.disputes[message.peer] = (context.step, others)
+            self.told[message.peer] = (context.step, others)
             kind = PartDisputed if message.of_parts else RoundDisputed if message.in_round else WorkDisputed
             names = tuple(map(context.name, others))
             context.notify(kind(context.step, context.name(message.peer), names, context.name(sender)))

@@ -13,13 +13,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import combinations
-from typing import TypeVar
+from typing import Any, ClassVar, Protocol, TypeVar
 
 import numpy as np
 
-from actors.steps.checks.messages import CheckOrder
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer, TwinFinding
+from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
 from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.core.arrays import PROJECTIONS, vector_norm
 from actors.steps.schema.digest import digest
@@ -45,7 +44,17 @@ ABSURD = 7.0
 MARGIN = 2.0
 """An answer has to be this many times as far from the twins as they are from each other."""
 
-Statement = TypeVar("Statement", SignedAnswer, TwinFinding, PartFinding, CheckOrder)
+
+class _Signable(Protocol):
+    """A dataclass with a signature."""
+
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+    @property
+    def signature(self) -> bytes: ...
+
+
+Statement = TypeVar("Statement", bound=_Signable)
 
 
 def signed(proofs: DecisionProofs, statement: Statement) -> Statement:

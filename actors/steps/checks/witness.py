@@ -17,10 +17,10 @@ from itertools import combinations
 from actors.steps.checks.convictions import Convictions
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.history import Losses, Repeats, Sizes, Turns
+from actors.steps.checks.message_hooks import SEED_BYTES
 from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult
 from actors.steps.checks.part_accusations import PartAccusations
 from actors.steps.checks.records import Record, Records
-from actors.steps.checks.rules import SEED_BYTES
 from actors.steps.checks.verdict import (
     accusers_needed,
     difference,
@@ -42,7 +42,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.faults.judge import is_corroborated
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.pass_watch import PassWatch
-from actors.steps.rounds.choice import kind_of
+from actors.steps.rounds.choice import RoundKinds
 from actors.steps.schema.digest import digest
 
 # Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for this many steps.
@@ -102,8 +102,10 @@ class Witness(Part, PassWatch):
         convictions: Convictions,
         disputes: Disputes,
         parts: PartAccusations,
+        kinds: RoundKinds,
     ) -> None:
         super().__init__(context)
+        self._kinds = kinds
         self._records = records
         self._convictions = convictions
         self._disputes = disputes
@@ -201,7 +203,7 @@ class Witness(Part, PassWatch):
             return False
         is_answer = isinstance(message, Backward) or (message.purpose is Purpose.TRAIN and message.stage > 0)
         is_in_first_plan = message.route.plan == self._opening
-        is_first = kind_of(self._context).meets_common_weights(message.index, is_in_first_plan=is_in_first_plan)
+        is_first = self._kinds.current.meets_common_weights(message.index, is_in_first_plan=is_in_first_plan)
         if is_answer and is_first and message.signed[0].inner_steps:
             self._disputes.report(message.signed[0].peer, (self._context.me.peer_id,), in_round=True)
             return False
@@ -287,7 +289,7 @@ class Witness(Part, PassWatch):
             first = min(MAX_FIRST_SHARE, share * (length + 1) / 2)
             share = first if index < setup.num_microbatches else (share * length - first) / max(1, length - 1)
         is_watched = context.place(index)[0] < self._watched.get(peer, 0)
-        if kind_of(context).watches_newcomers(index):
+        if self._kinds.current.watches_newcomers(index):
             is_watched |= peer in context.decision.contributors and self._confirmed[peer] < RECORD_CHECKS
         return max(share, WATCHED_SHARE) if is_watched else share
 
@@ -324,7 +326,7 @@ class Witness(Part, PassWatch):
         )
         if twin and len(check.asked) < accusers_needed(context.decision) + SPARE_TWINS:
             about = (context.step_id, check.index, check.route, check.stage)
-            is_routine = kind_of(context).has_routine_checks and not check.disagreeing
+            is_routine = self._kinds.current.has_routine_checks and not check.disagreeing
             order = signed(
                 context.proofs, CheckOrder(*about, context.me.peer_id, twin, check.seed, is_routine=is_routine)
             )
@@ -355,7 +357,7 @@ class Witness(Part, PassWatch):
         if any(answer.inner_steps for answer, _ in valid):
             self._compare_local(check, valid)
             return
-        is_routine = kind_of(context).has_routine_checks and not check.disagreeing
+        is_routine = self._kinds.current.has_routine_checks and not check.disagreeing
         if is_routine and valid and all(is_local(*one) for one in valid):  # the twin had stepped, and has seen no harm
             self._end(check, is_disputed=False)
             return
@@ -445,7 +447,7 @@ class Witness(Part, PassWatch):
 
     def _close(self, check: _Check) -> None:
         self._context.timeouts.cancel(("check", check.seed))
-        if self._checks.pop(check.seed, None) is not None and not self._checks and not self._context.evidence:
+        if self._checks.pop(check.seed, None) is not None and not self._checks and not self._context.checks.evidence:
             self._release()
 
     # The commit waits for open checks, as twins need the step's weights; but never for long
@@ -454,10 +456,10 @@ class Witness(Part, PassWatch):
         """Call `report` when no check is open and no conviction is due, or after the shortest timeout."""
         context = self._context
         self._held = report
-        if not (self._checks or context.evidence):
+        if not (self._checks or context.checks.evidence):
             self._release()
         elif not context.timeouts.is_running(("held",)):
-            seconds = kind_of(context).time_for_checks_s(self._checks_end_by)
+            seconds = self._kinds.current.time_for_checks_s(self._checks_end_by)
             context.timeouts.after(context.now, ("held",), seconds, "")
 
     @on_timer("held")

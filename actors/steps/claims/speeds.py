@@ -19,6 +19,7 @@ from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.pipeline_rates import QUEUEING
 from actors.steps.core.step_state import StepContext
 from actors.steps.faults.judge import enter_fault
+from actors.steps.open_run.state import state_of
 
 FAR = 32.0
 """A claim is far from a figure if they differ by this factor."""
@@ -65,7 +66,7 @@ def learn_speeds(context: StepContext, claims: Mapping[str, float]) -> dict[str,
         return believed
     for peer, usual in _usual_speeds(context, claims).items():
         if peer in claims:
-            evidence = context.claims.speeds.setdefault(peer, SpeedEvidence())
+            evidence = state_of(context).claims.speeds.setdefault(peer, SpeedEvidence())
             evidence.claim = claims[peer]
             believed[peer] = _bounded(context, peer, evidence, usual)
             evidence.highest = max(evidence.highest, believed[peer])
@@ -76,14 +77,14 @@ def learn_speeds(context: StepContext, claims: Mapping[str, float]) -> dict[str,
 def note_told_speed(context: StepContext, peer: str, tokens_per_s: float) -> None:
     """A member tells another speed within a round."""
     if peer in context.decision.contributors:
-        context.claims.speeds.setdefault(peer, SpeedEvidence()).told = tokens_per_s
+        state_of(context).claims.speeds.setdefault(peer, SpeedEvidence()).told = tokens_per_s
 
 
 def recorded_speeds(context: StepContext, claims: Mapping[str, float]) -> dict[str, float]:
     """Return the tokens/s for a commit's record, from those that the members report at the end of its round."""
     tested = dict(claims)
     for peer in context.decision.contributors.intersection(claims):
-        evidence = context.claims.speeds.setdefault(peer, SpeedEvidence())
+        evidence = state_of(context).claims.speeds.setdefault(peer, SpeedEvidence())
         if evidence.told and context.setup.has_flowing_rounds:
             tested[peer] = min(claims[peer], DRIFT * max(evidence.told, context.speeds.of(peer)))
         evidence.claim = max(evidence.claim, claims[peer])
@@ -133,9 +134,9 @@ def note_trip(context: StepContext, replicas: tuple[str, ...], released_at: floa
     if not context.decision.contributors:
         return
     trip = Trip(replicas, released_at, context.now)
-    context.claims.trips.append(trip)
+    state_of(context).claims.trips.append(trip)
     for peer in replicas:
-        if evidence := context.claims.speeds.get(peer):
+        if evidence := state_of(context).claims.speeds.get(peer):
             evidence.newest_trip_s = trip.seconds
 
 
@@ -158,7 +159,7 @@ class _Sample:
 
 def _review_trips(context: StepContext) -> None:
     """Compare the speeds that plans have counted on with the trips since the last review."""
-    memory = context.claims
+    memory = state_of(context).claims
     if len(memory.trips) < REVIEWED_TRIPS:
         return
     samples = _samples(list(memory.trips), context.setup.tokens_per_microbatch)
@@ -240,7 +241,7 @@ def _review_lead(evidence: SpeedEvidence, sample: _Sample, usual: float, relativ
 
 def _review_far_claim(context: StepContext, peer: str, sample: _Sample, usual: float) -> None:
     """A machine that is far faster than all others would save each of its trips the time of a usual pass."""
-    evidence = context.claims.speeds[peer]
+    evidence = state_of(context).claims.speeds[peer]
     delays = evidence.far_delays
     if evidence.claim <= FAR * usual or not _is_above_founders(context, evidence.claim / FAR):
         delays.clear()
@@ -266,7 +267,7 @@ def _refuse(context: StepContext, peer: str, times: float) -> None:
 
 def _unexplained_s(context: StepContext, peer: str, sample: _Sample, usual: float) -> float:
     """Return the delay that neither a member's distance nor its admitted slowness explains; 0 if that is small."""
-    evidence = context.claims.speeds[peer]
+    evidence = state_of(context).claims.speeds[peer]
     if evidence.highest <= SIMILAR * sample.delivered:
         return 0.0
     admitted_s = QUEUEING * context.setup.tokens_per_microbatch * max(0.0, 1 / context.speeds.of(peer) - 1 / usual)
@@ -286,7 +287,7 @@ def _is_overloaded(evidence: SpeedEvidence, errors: float, usual: float) -> bool
 
 
 def _set_limit(context: StepContext, peer: str, sample: _Sample, usual: float) -> None:
-    evidence = context.claims.speeds[peer]
+    evidence = state_of(context).claims.speeds[peer]
     least = usual
     if sample.delay_s > SWAMPED * sample.others_s:
         has_jumped = context.speeds.of(peer) > NOTABLE_LEAD * evidence.tested
@@ -297,7 +298,7 @@ def _set_limit(context: StepContext, peer: str, sample: _Sample, usual: float) -
 
 
 def _review_limit(context: StepContext, peer: str, limit: SpeedLimit, sample: _Sample | None) -> None:
-    evidence = context.claims.speeds[peer]
+    evidence = state_of(context).claims.speeds[peer]
     if sample is not None:
         limit.delays_since.append(sample.delay_s)
         if sample.is_quicker:

@@ -20,8 +20,10 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.claim_memory import ValidationResult
 from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.policies import ValidationPolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.faults.judge import FEWEST_WITNESSES, enter_fault
+from actors.steps.open_run.state import state_of
 
 # Two losses agree within the first share of them. Beyond the second, no rounding and no codec explains the difference.
 AGREEING = 0.005
@@ -36,7 +38,7 @@ REMEMBERED_VALIDATIONS = 16
 
 
 @dataclass(frozen=True)
-class Validations:
+class Validations(ValidationPolicy):
     """The validation of the step under way.
 
     Args:
@@ -51,7 +53,7 @@ class Validations:
 
     def results(self, index: int) -> list[ValidationResult]:
         """Return those of a microbatch so far."""
-        memory = self.context.claims
+        memory = state_of(self.context).claims
         if memory.validated_step != self.context.step_id:
             memory.validated_step = self.context.step_id
             memory.results = {}
@@ -69,7 +71,7 @@ class Validations:
         others = [result for result in results if result.route != route]
         results[:] = [*others, new]
         for peer in (route.origin, *route.replicas):
-            self.context.claims.misses.pop(peer, None)
+            state_of(self.context).claims.misses.pop(peer, None)
         if not new.contributors:
             self._judge(results, loss)
             return loss
@@ -90,7 +92,7 @@ class Validations:
 
     def _judge(self, results: Sequence[ValidationResult], loss: float) -> None:
         """Count the results that are far from the confirmed loss against their contributors."""
-        strikes = self.context.claims.wrong_losses
+        strikes = state_of(self.context).claims.wrong_losses
         right = {peer for result in results if _are_near(result.loss, loss, WRONG) for peer in result.contributors}
         for peer in right:
             strikes.pop(peer, None)
@@ -106,15 +108,17 @@ class Validations:
 
     def missed(self, route: PlannedRoute) -> None:
         """A microbatch has not come back in time. Later ones avoid its contributors, which costs those no credit."""
-        self.context.claims.misses.update(self.context.decision.contributors & {route.origin, *route.replicas})
+        state_of(self.context).claims.misses.update(
+            self.context.decision.contributors & {route.origin, *route.replicas}
+        )
 
     def missed_alone(self, peer: str) -> None:
         """Only validation microbatches were lost at this member. If it were merely spared those, it would earn more."""
-        self._blame(self.context.claims.misses, [peer], "they do not come back, although its others do")
+        self._blame(state_of(self.context).claims.misses, [peer], "they do not come back, although its others do")
 
     def keeps_failing(self, tries: int) -> None:
         """A microbatch was lost this often. If no route avoids one contributor, holders take its place."""
-        misses = self.context.claims.misses
+        misses = state_of(self.context).claims.misses
         suspects = {peers[0] for peers in self.stages if len(peers) == 1 and misses[peers[0]] >= tries}
         self._blame(misses, suspects, "they do not come back")
 
@@ -124,7 +128,7 @@ class Validations:
         return [peer for peer in self._reliable(peers) if peer not in used]
 
     def _reliable(self, peers: Sequence[str]) -> list[str]:
-        misses = self.context.claims.misses
+        misses = state_of(self.context).claims.misses
         fewest = min((misses[peer] for peer in peers), default=0)
         return [peer for peer in peers if misses[peer] < fewest + STRIKES]
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 
 from actors.steps.consensus.commit_record import FaultEntry
 from actors.steps.core.fault_kinds import MAX_STRIKES, USUAL_ROUNDS, Fault
-from actors.steps.core.statements import Statements
 
 REMEMBERED_ROUNDS = 20
 """A fault counts for this many rounds, and so does a suspension that has ended. A round may be a single step."""
@@ -49,15 +48,14 @@ def _longer(entry: _Entry, fault: Fault, *, is_founder: bool) -> int:
 class FaultRecord:
     """The recent faults of all members, by peer id, so that leaving and joining again clears nothing.
 
-    Only the judge enters faults, and `FaultKeeper` ends rounds. A suspension begins at once.
+    `Glitches` enters values that are not finite, and ends rounds. In an open run, the judge enters all other faults.
+    A suspension begins at once.
     """
 
     def __init__(self) -> None:
         self._round = 0
         self._entries: dict[str, _Entry] = {}
         self._is_excused = False
-        self.statements = Statements()
-        """What members have lately said about each other."""
         self.excluded_from_round: set[str] = set()
         """Those who sit out this round for values that are not finite, unless it needs them. It is no suspension."""
         self.unreliable: set[str] = set()
@@ -140,7 +138,6 @@ class FaultRecord:
         """Forget old faults, and return the members whose suspension is over."""
         self._round += 1
         self._is_excused = False
-        self.statements.end_round()
         self._unreliable_in = {
             peer: last
             for peer, last in self._unreliable_in.items()

@@ -20,7 +20,7 @@ class DecisionChange:
     decision: Decision
     stage_changed: bool = False
     """Whether it gives this participant another stage."""
-    flows: bool = False
+    outlasts_convictions: bool = False
     """`RoundKind.outlasts_convictions` of the round after it."""
 
     @property
@@ -43,7 +43,7 @@ class DecisionChange:
     def restarts_step(self) -> bool:
         """Whether the step under way begins anew: after a conviction, or with other settings."""
         is_steered = self.decision.changes != self.before.changes and not (self.rolled_back or self.next_step)
-        return (self.convicts and not self.flows) or is_steered
+        return (self.convicts and not self.outlasts_convictions) or is_steered
 
     @property
     def ends_work(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
@@ -15,30 +15,27 @@ from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
-from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided
-from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, RouteTable
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient
-from actors.steps.core.claim_memory import ClaimMemory
 from actors.steps.core.effects import EVERYONE, Effect, Failed, Notify, Send
 from actors.steps.core.fault_record import FaultRecord
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.measured_speeds import MeasuredSpeeds
 from actors.steps.core.offloads import Offloads
+from actors.steps.core.policies import CheckFindings, MeshPolicy, TrustPolicy
 from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Payload, Purpose
 from actors.steps.core.spikes import LossHistory
 from actors.steps.core.timers import AdaptiveTimeouts
-from actors.steps.schema.bitmap import has_bit
 from checkpoint.format.best_step import BestStep
 
 T = TypeVar("T")
@@ -134,8 +131,6 @@ class KnownPeers:
     """Members that stop the run, once they are enough. A leader then begins no more steps."""
     answered: dict[str, tuple[int, int | None, float]] = field(default_factory=dict)
     """Peer -> slot and view of its last request for decisions that had a large answer, and when that was sent."""
-    contacts: dict[str, float] = field(default_factory=dict)
-    """In a large mesh: peer -> when its link has formed or brought a message of its own, if that was lately."""
     groups: dict[str, str] = field(default_factory=dict)
     """The site or delegate in each certificate that was seen; empty for none."""
     heard_at: dict[str, float] = field(default_factory=dict, kw_only=True)
@@ -295,22 +290,16 @@ class StepContext:
     """Messages that changed nothing, by reason."""
     kept_details: KeptDetails = field(default_factory=KeptDetails)
     """The kept details of decisions, written by `DecisionLog`."""
-    evidence: dict[str, Evidence] = field(default_factory=dict)
-    """Participants whose work is proven wrong, and that no decision has convicted yet. Written by `Convictions`."""
-    disputes: dict[str, tuple[int, tuple[str, ...]]] = field(default_factory=dict)
-    """Member -> a step in which other replicas have disagreed with it, and those. Written by `Disputes`."""
-    unwrapped: deque[tuple[str, object]] = field(default_factory=deque)
-    """Messages that an envelope has brought, with their authors; handled within the same event."""
-    pardon: Pardon | None = None
-    """The owner's pardon that no decision has granted yet. Written by `Convictions`."""
     change_order: ChangeOrder | None = field(default=None, kw_only=True)
     """The owner's change of settings that no decision has yet. Written by `SettingChanges`."""
     losses: LossHistory = field(default_factory=LossHistory, kw_only=True)
     """The losses of the newest steps. Written by `SettingChanges`."""
     faults: FaultRecord = field(default_factory=FaultRecord, kw_only=True)
     """What members have cost the run, and who is suspended for it."""
-    claims: ClaimMemory = field(default_factory=ClaimMemory, kw_only=True)
-    """What this participant has measured of contributors as their leader. Written by `claims/`."""
+    trust: TrustPolicy = field(default_factory=TrustPolicy, kw_only=True)
+    checks: CheckFindings = field(default_factory=CheckFindings, kw_only=True)
+    mesh: MeshPolicy = field(default_factory=MeshPolicy, kw_only=True)
+    """Extensions may replace these three when they are built; see `policies.py`."""
     offloads: Offloads = field(default_factory=Offloads, kw_only=True)
     history: History = field(default=lambda slot: ())
     is_owners: Callable[[bytes, bytes], bool] = field(default=lambda body, signature: False)
@@ -329,7 +318,7 @@ class StepContext:
     @property
     def is_large(self) -> bool:
         """Whether there are too many members for a link between each two."""
-        return len(self.paxos.view.members) > self.setup.max_links
+        return self.mesh.is_large
 
     @property
     def cuts_orders(self) -> bool:
@@ -345,21 +334,6 @@ class StepContext:
         """
         is_able = not self.view.tolerated and not self.setup.train.has_pairs
         return self.is_large and is_able and self.step >= 0 and self.is_local(self.step)
-
-    @property
-    def flows(self) -> bool:
-        """Whether the step under way begins a flowing round, in which late or lost work is dropped.
-
-        Only `rounds/choice.py` asks this.
-        """
-        setup = self.setup
-        if not setup.has_flowing_rounds or not setup.trains or setup.hosted:
-            return False
-        return self.step >= 0 and self.is_local(self.step)
-
-    def is_among(self, members: bytes) -> bool:
-        """Whether a bitmap of the view's members has this participant."""
-        return has_bit(members, self.view.route_indices((self.me.peer_id,))[0])
 
     @property
     def step(self) -> int:
@@ -624,7 +598,6 @@ class StepContext:
         self.peers.presumed.discard(peer)
         self.peers.answered.pop(peer, None)
         self.peers.slots.pop(peer, None)
-        self.peers.contacts.pop(peer, None)
         self.peers.heard_at.pop(peer, None)
         self.plan.interrupted.add(peer)
         if not self.finished:
@@ -637,7 +610,6 @@ class StepContext:
         for peer in [peer for peer in self.peers.gone if self.view.member(peer) is None][:-MAX_GONE]:
             self.peers.forget(peer)
             self.speeds.forget(peer)
-            self.claims.forget(peer)
             self.plan.interrupted.discard(peer)
             self.everyone.peer_forgotten(peer)
 
@@ -650,8 +622,7 @@ class StepContext:
 
     def greet(self, peer: str, message: object) -> None:
         """Send to a peer unless its link has never formed. For what all send to all, which would link each two."""
-        are_voters = self.view.has_vote(peer) and self.view.has_vote(self.me.peer_id)
-        if peer not in self.peers.presumed and (not self.is_large or are_voters or peer in self.peers.contacts):
+        if peer not in self.peers.presumed and self.mesh.is_linked(peer):
             self.send(peer, message)
 
     def send_newer_decision(self, peer: str, slot: int, view_number: int | None = None) -> None:

@@ -20,15 +20,17 @@ This is what the leader does with the word of one contributor alone:
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from actors.run_events.flow import WorkLeftOut
-from actors.run_events.planning import MemberSuspended
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import public_name
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import counts_against, is_contributor
 from actors.steps.core.measured_speeds import SLOWEST_UPLINK
 from actors.steps.core.step_state import StepContext
-from actors.steps.pipeline.messages import LeftOut
+from actors.steps.open_run.messages import LeftOut
+from actors.steps.open_run.state import state_of
 
 FEWEST_WITNESSES = 2
 
@@ -80,7 +82,7 @@ def hear(context: StepContext, witness: str, subject: str, fault: Fault, *, has_
         return True
     if not is_heard(context, witness) or context.view.member(subject) is None:
         return False
-    charge = context.faults.statements.add(witness, subject, fault)
+    charge = state_of(context).statements.add(witness, subject, fault)
     charge.is_confirmed = charge.is_confirmed or is_confirmed(context, subject, charge.witnesses)
     if has_cost and not is_corroborated(context, charge.witnesses):
         charge.costly.add(witness)
@@ -91,7 +93,7 @@ def hear(context: StepContext, witness: str, subject: str, fault: Fault, *, has_
 
 def is_charged(context: StepContext, subject: str, fault: Fault) -> bool:
     """Whether statements that a member has had this fault have been confirmed in this round."""
-    charge = context.faults.statements.charges.get((subject, fault))
+    charge = state_of(context).statements.charges.get((subject, fault))
     return charge is not None and charge.is_confirmed
 
 
@@ -99,7 +101,7 @@ def enter_unconfirmed(context: StepContext) -> None:
     """Before a commit, hold the round's costly statements against their senders, unless events bear them out."""
     unconfirmed = [
         (witness, subject)
-        for (subject, _), charge in context.faults.statements.charges.items()
+        for (subject, _), charge in state_of(context).statements.charges.items()
         if not (charge.is_confirmed or context.faults.has_strike(subject)) and subject in context.peers.reachable
         for witness in sorted(charge.costly)
     ]
@@ -131,18 +133,14 @@ def enter_fault(context: StepContext, peer: str, fault: Fault, detail: str = "")
     return True
 
 
-def enter_glitch(context: StepContext, peer: str) -> None:
-    """Enter that a member's values were not finite, and tell its owner and the run's if that suspends it.
-
-    Unlike other faults, every voter enters these: they also suspend founders, whose entries no commit carries.
-    """
-    rounds = context.faults.enter(peer, Fault.NOT_FINITE, is_founder=not is_contributor(context, peer))
-    if rounds and context.me.peer_id in (peer, context.leader.peer_id):
-        context.notify(MemberSuspended(context.step, context.named(peer), rounds))
-
-
 def tell(context: StepContext, peer: str, reason: str) -> None:
     """Tell the run's owner and a member's owner why its work does not count."""
     context.notify(WorkLeftOut(context.step, context.name(peer), reason))
     if peer != context.me.peer_id and peer in context.peers.reachable:
         context.send(peer, LeftOut(context.step, reason))
+
+
+def with_faults(context: StepContext, record: CommitRecord) -> CommitRecord:
+    """Return a commit's record with the entries of contributors, for later leaders, the door and the page."""
+    enter_unconfirmed(context)
+    return replace(record, faults=context.faults.published(context.decision.contributors, context.name))

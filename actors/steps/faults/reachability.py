@@ -9,15 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from actors.steps.core.policies import LinkPolicy
 from actors.steps.core.step_state import StepContext
 from actors.steps.faults.judge import is_corroborated, is_heard
 from actors.steps.routing.connected_workers import Unreachable, find_route
 
 
-class Reachability:
+class Reachability(LinkPolicy):
     """What the leader of one slot has asked, and who has answered."""
 
     def __init__(self, context: StepContext) -> None:
+        super().__init__()
         self._context = context
         self._awaited: dict[str, set[str]] = {}
         """Member -> the witnesses whose word waits for its next report."""
@@ -26,8 +28,6 @@ class Reachability:
         self._last_answers: dict[str, set[str]] = {}
         """Member -> the witnesses whom its newest report has answered."""
         self._to_ask: list[str] = []
-        self.giving_way: dict[str, str] = {}
-        """Contributor that sits the round out for a broken link -> the member at the other end."""
 
     def reported(self, peer: str, unreachable: Collection[str]) -> None:
         """A member's report has arrived."""

@@ -8,6 +8,7 @@ Tensors never take the tree, nor do messages between two voters.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
@@ -15,7 +16,6 @@ from typing import TypeVar
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.consensus.proof import Signatures
 from actors.steps.core.effects import EVERYONE, Effect, Send
-from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.forwarding.envelopes import Envelopes, SignedItems, registry_of
 from actors.steps.forwarding.messages import Arrived, Relayed, Spread
@@ -34,28 +34,38 @@ STALE_SLOTS = 16
 """An envelope that is older by more decisions may be a replay. Its author gets the newest decision instead."""
 
 
-class Forwarder(Part):
+class Forwarder:
     """Wraps what this participant sends, unwraps what it receives, and passes on the envelopes of others.
 
     Args:
-        context: shared state; `context.unwrapped` and `context.peers.contacts` are written here.
+        context: shared state.
         signatures: of this participant.
         kinds: all message classes.
+        contacts: see `LargeMesh.contacts`. Old ones are removed here.
+        started_at: when this participant began to listen.
     """
 
-    def __init__(self, context: StepContext, signatures: Signatures, kinds: Iterable[type[Message]]) -> None:
-        super().__init__(context)
+    def __init__(
+        self,
+        context: StepContext,
+        signatures: Signatures,
+        kinds: Iterable[type[Message]],
+        contacts: dict[str, float],
+        started_at: float,
+    ) -> None:
+        self._context = context
+        self._contacts = contacts
+        self.unwrapped: deque[tuple[str, object]] = deque()
+        """Messages that envelopes have brought, with their authors. They are handled within the same event."""
         self._registry = registry_of(tuple(kinds))  # type: ignore[arg-type]  # classes can be hashed
         self._envelopes = Envelopes(context, signatures)
-        self._paths = Paths(context, self._envelopes)
+        self._paths = Paths(context, self._envelopes, started_at)
         self._owed: dict[str, list[int]] = {}
         """Author -> numbers of its envelopes that are not confirmed yet."""
         self._owed_since = math.inf
-        self._heard_at = context.now
+        self._heard_at = started_at
         """When a voter's message last came."""
         self._probes = 0
-        self.intercept: Callable[[Send], Iterable[Effect]] = lambda send: (send,)
-        """Fault injection: returns what takes the place of a message before it is wrapped."""
 
     @property
     def tree(self) -> Tree:
@@ -63,11 +73,6 @@ class Forwarder(Part):
         return self._paths.tree
 
     # What is sent
-
-    def note_contact(self, peer: str, message: object) -> None:
-        """A message has come over the link to a peer."""
-        if type(message) is not Relayed and type(message) is not Spread and self._context.is_large:
-            self._context.peers.contacts[peer] = self._context.now
 
     def wrap(self, effects: list[Effect]) -> list[Effect]:
         """Return the effects of an event, with envelopes in place of the messages that need them."""
@@ -87,7 +92,7 @@ class Forwarder(Part):
         for place in far:
             send = effects[place]
             assert isinstance(send, Send)
-            for told in self.intercept(send):
+            for told in self._context.mesh.intercept(send):
                 if isinstance(told, Send) and (told is send or self._is_far(told)):
                     sends.append(told)
                 else:
@@ -109,7 +114,7 @@ class Forwarder(Part):
         if context.view.has_vote(send.to) and context.view.has_vote(context.me.peer_id):
             return False
         since = context.now - CONTACT_HEARTBEATS * context.setup.heartbeat_s
-        return context.peers.contacts.get(send.to, -math.inf) < since
+        return self._contacts.get(send.to, -math.inf) < since
 
     @property
     def _confirms_now(self) -> bool:
@@ -216,7 +221,6 @@ class Forwarder(Part):
 
     # What arrives
 
-    @on_message(Spread)
     def spread(self, peer: str, message: Spread, *, by_tree: bool = True) -> None:
         """Pass an envelope down the tree, and take what is for this member."""
         context = self._context
@@ -252,7 +256,6 @@ class Forwarder(Part):
             is_voter = peer in self.tree.voters
             context.out += [Send(peer, part)] if is_voter else paths.send(peer, [self._encoded(part)], repeats=False)
 
-    @on_message(Relayed)
     def relayed(self, peer: str, message: Relayed) -> None:
         """Pass an envelope to the next participant of its path, or take it. Only its receiver checks the signature."""
         context = self._context
@@ -291,7 +294,7 @@ class Forwarder(Part):
             return
         is_stale = envelope.slot < context.decision.slot - STALE_SLOTS
         if is_stale:
-            context.unwrapped.append((author, DecisionRequest(envelope.slot)))
+            self.unwrapped.append((author, DecisionRequest(envelope.slot)))
         for content in contents:
             try:
                 message = self._registry.decode(content)
@@ -304,25 +307,24 @@ class Forwarder(Part):
                 if isinstance(envelope, Relayed):
                     self.spread(author, message, by_tree=False)
             elif not is_stale:
-                context.unwrapped.append((author, message))
+                self.unwrapped.append((author, message))
                 if author in self.tree.voters:
                     self._heard_at = context.now
 
-    @on_message(Arrived)
     def arrived(self, peer: str, message: Arrived) -> None:
         """Envelopes of this participant have arrived."""
         self._paths.confirmed(peer, message.numbers)
 
     # Paths that fail
 
-    @on_timer("forward")
-    def review(self, timer: str, text: str) -> None:
+    def review(self) -> None:
         """Repeat what is not confirmed. If the voters are silent, ask the leader on another path."""
         context = self._context
         paths = self._paths
         context.out += paths.overdue()
         since = context.now - CONTACT_HEARTBEATS * context.setup.heartbeat_s
-        context.peers.contacts = {peer: at for peer, at in context.peers.contacts.items() if at >= since}
+        for peer in [peer for peer, heard_at in self._contacts.items() if heard_at < since]:
+            del self._contacts[peer]
         if context.now - self._heard_at > paths.overdue_s and not paths.is_waiting_for(context.leader.peer_id):
             self._heard_at = context.now
             self._probes = self._probes + 1

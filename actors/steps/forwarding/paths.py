@@ -49,7 +49,7 @@ class _Detour:
 class Paths:
     """Sends `Relayed` envelopes until they are confirmed."""
 
-    def __init__(self, context: StepContext, envelopes: Envelopes) -> None:
+    def __init__(self, context: StepContext, envelopes: Envelopes, started_at: float) -> None:
         self._context = context
         self._envelopes = envelopes
         self._tree = Tree(context.view, context.setup.fanout)
@@ -61,7 +61,7 @@ class Paths:
         """Participant on a detour -> the forwarders on the way to it, and until when."""
         self._newest: dict[str, tuple[Serial, int]] = {}
         """Author -> serial and attempt of its newest envelope."""
-        self._tree_heard_at = context.now
+        self._tree_heard_at = started_at
 
     @property
     def tree(self) -> Tree:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from actors.run_events.leadership import ProposalAdopted
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.messages import Promise
-from actors.steps.faults.judge import is_heard
 from actors.steps.rounds.shared.leader_phase import LeaderPhase, Phase
 from actors.steps.rounds.shared.led_slot import LedSlot, PauseReason
 
@@ -32,12 +31,12 @@ class GatherPhase(Phase):
     def _without_report(self) -> set[str]:
         context = self._context
         silent = (context.peers.reachable & context.view.peers) - self._slot.member_reports.reports.keys()
-        return {peer for peer in silent if is_heard(context, peer) and not self._is_silent_leader(peer)}
+        return {peer for peer in silent if context.trust.is_heard(peer) and not self._is_silent_leader(peer)}
 
     def _is_silent_leader(self, peer: str) -> bool:
-        """A flowing round can do without any member, so it does not wait again for the leader that it has given up."""
+        """A round that can do without any member does not wait again for the leader that it has given up."""
         context = self._context
-        if not context.setup.has_flowing_rounds or peer != context.view.ballot_owner(context.paxos.slot, 0).peer_id:
+        if context.trust.waits_for_silent_leader or peer != context.view.ballot_owner(context.paxos.slot, 0).peer_id:
             return False
         silent_s = context.now - context.peers.heard_at.get(peer, context.now)
         return peer != context.me.peer_id and silent_s > YIELD_HEARTBEATS * context.setup.heartbeat_s

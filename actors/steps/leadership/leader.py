@@ -11,12 +11,9 @@ After any loss the way back is the same: plan again from what members report.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from actors.run_events.leadership import LeaderChanged, LeaderSteppedDown
-from actors.steps.averaging.messages import SlicesLate
-from actors.steps.claims.reports import with_possible_rates
-from actors.steps.claims.speeds import note_told_speed
 from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.leader_messages import (
     AveragingStalled,
@@ -35,7 +32,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.leadership.gather_phase import GatherPhase
 from actors.steps.leadership.signed_proposals import see
-from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate, PassLog
+from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.rounds.choice import RoundKinds
 from actors.steps.rounds.shared.leader_phase import Idle, LeaderPhase, Phase, VotePhase
 from actors.steps.rounds.shared.led_slot import LedSlot
@@ -71,14 +68,15 @@ class Leader(Part):
     Args:
         context: shared state.
         saver: the run ends only after its last checkpoint.
+        kinds: the run's kinds of round; by default only exact ones.
     """
 
-    def __init__(self, context: StepContext, saver: CheckpointSaver) -> None:
+    def __init__(self, context: StepContext, saver: CheckpointSaver, kinds: RoundKinds | None = None) -> None:
         super().__init__(context)
         self._checkpoint_saver = saver
         self.admission_queue = AdmissionQueue(context)
-        self._kinds = RoundKinds(context)
-        self._slot = self._kinds.current.slot(self.admission_queue)
+        self.kinds = kinds or RoundKinds(context)
+        self._slot = self.kinds.current.slot(self.admission_queue)
         self._phase: Phase = Idle(self._slot)
         self._restarted = context.process.restart_count > 0
         """Whether an earlier process may have led the slot already: then a higher ballot is needed."""
@@ -88,11 +86,6 @@ class Leader(Part):
         """What it knew in the slot before, if that has only changed members or assignments."""
         self.stepped_down_at = -math.inf
         """When it gave up leading, so that another one has the time to begin."""
-
-    @property
-    def lasting_parts(self) -> tuple[Part, ...]:
-        """The parts in which the kinds of round keep what outlasts a slot."""
-        return tuple(part for kind in self._kinds.all for part in kind.lasting_parts)
 
     @property
     def phase(self) -> LeaderPhase:
@@ -107,7 +100,7 @@ class Leader(Part):
 
     def may_return(self, peer: str) -> bool:
         """Whether a member whose suspension has run out may work again."""
-        return all(kind.may_return(peer) for kind in self._kinds.all)
+        return all(kind.may_return(peer) for kind in self.kinds.all)
 
     # Beginning and ending
 
@@ -119,7 +112,7 @@ class Leader(Part):
         is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
         continues = not change.ends_work
         knows = is_own and self._slot.has_worked and not reports.resetting
-        self._carried = self._slot if self._kinds.current.carries_reports and continues and knows else None
+        self._carried = self._slot if self.kinds.current.carries_reports and continues and knows else None
         self.stop()
 
     def slot_begun(self) -> None:
@@ -168,7 +161,7 @@ class Leader(Part):
         """Do not lead."""
         for timer in TIMERS:
             self._context.timeouts.cancel((timer,))
-        self._slot = self._kinds.current.slot(self.admission_queue)
+        self._slot = self.kinds.current.slot(self.admission_queue)
         self._phase = Idle(self._slot)
 
     def _continue(self, following: LeaderPhase) -> None:
@@ -184,9 +177,9 @@ class Leader(Part):
             case LeaderPhase.WORK:
                 self._slot.has_worked = True
                 self._may_assume = True
-                return self._kinds.current.work_phase(self._slot, self._checkpoint_saver)
+                return self.kinds.current.work_phase(self._slot, self._checkpoint_saver)
             case LeaderPhase.AVERAGE:
-                return self._kinds.current.average_phase(self._slot)
+                return self.kinds.current.average_phase(self._slot)
             case LeaderPhase.VOTE:
                 return VotePhase(self._slot)
             case LeaderPhase.IDLE:
@@ -205,6 +198,10 @@ class Leader(Part):
     def consider_soon(self) -> None:
         """The same, for changes of which there may be many."""
         self._continue(self._phase.consider_soon())
+
+    def advance(self, event: Callable[[Phase], LeaderPhase]) -> None:
+        """Give the present phase an event that only an extension's phases know. `event` returns the next phase."""
+        self._continue(event(self._phase))
 
     @on_message(Promise)
     def promise(self, sender: str, message: Promise) -> None:
@@ -263,7 +260,7 @@ class Leader(Part):
                 self.admission_queue.forget(sender)  # see `CopiedVote`
                 context.everyone.vote_resumed()
             self.admission_queue.note_commit(sender, message.report)
-            for kind in self._kinds.all:
+            for kind in self.kinds.all:
                 kind.member_reported(sender, message.report)
             if message.averaging:
                 self._phase.averaging_advances(sender, message)
@@ -272,7 +269,7 @@ class Leader(Part):
     @on_message(SpeedChanged)
     def speed_changed(self, sender: str, message: SpeedChanged) -> None:
         """A member has measured another speed in a step of the round."""
-        note_told_speed(self._context, sender, message.tokens_per_s)
+        self._context.trust.speed_told(sender, message.tokens_per_s)
         self._slot.member_reports.speed_changed(sender, message.tokens_per_s)
 
     @on_message(StageRequest, LeaveRequest, StateAttestation)
@@ -290,18 +287,6 @@ class Leader(Part):
     def microbatch_late(self, sender: str, message: MicrobatchLate) -> None:
         """A microbatch did not come back from a participant in time."""
         self._continue(self._phase.microbatch_overdue(sender, message))
-
-    @on_message(PassLog)
-    def work_logged(self, sender: str, message: PassLog) -> None:
-        """A member says what it has computed. Voters that do not lead keep that, too."""
-        for kind in self._kinds.all:
-            kind.work_logged(sender, message)
-        self._continue(self._phase.work_logged(sender, message))
-
-    @on_message(SlicesLate)
-    def slices_late(self, sender: str, message: SlicesLate) -> None:
-        """A replica says who is behind in its average."""
-        self._continue(self._phase.slices_late(sender, message))
 
     def exclude(self, peers: Iterable[str], why: str) -> None:
         """Leave members out of the step, if this participant leads it. `work_dropped` has to follow."""
@@ -321,8 +306,8 @@ class Leader(Part):
     @on_message(ReadyToCommit)
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> None:
         """A participant holds its stage's average."""
-        message = with_possible_rates(self._context, sender, message)
-        self._kinds.current.member_ready(sender, message)
+        message = self._context.trust.believed_report(sender, message)
+        self.kinds.current.member_ready(sender, message)
         self._continue(self._phase.ready_to_commit(sender, message))
 
     def claim_refused(self, peer: str, message: object, wrong: str) -> None:

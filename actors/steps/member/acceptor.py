@@ -139,7 +139,7 @@ class PaxosAcceptor(Part):
         wrong = wrong or removals_error(context, known.liars_removed, decision.liars_removed, members)
         wrong = wrong or convictions_error(context.proofs, known, decision)
         wrong = wrong or pardons_error(context, decision) or changes_error(context, decision)
-        if not wrong and peer in context.evidence:  # its successor repeats what may have been decided
+        if not wrong and peer in context.checks.evidence:  # its successor repeats what may have been decided
             return "the work of its leader is proven wrong"
         if wrong or message.endorsement is not None:
             return wrong

@@ -22,7 +22,6 @@ from actors.steps.leadership.leader import Leader
 from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
 from actors.steps.planning.commit_proposal import with_own_part
-from actors.steps.rounds.choice import kind_of
 
 
 class DecisionLog(Part):
@@ -143,7 +142,8 @@ class DecisionLog(Part):
             self._finish()
             return
         stage = decision.assignments.get(context.me.peer_id, (context.me.stage,))[-1]
-        change = DecisionChange(known, view, decision, stage != context.me.stage, kind_of(context).outlasts_convictions)
+        kind = self._leader.kinds.current
+        change = DecisionChange(known, view, decision, stage != context.me.stage, kind.outlasts_convictions)
         if change.rolled_back:
             self._note_rollback(decision)
         context.me = replace(context.me, stage=stage)

@@ -9,15 +9,16 @@ from __future__ import annotations
 from collections import Counter
 from itertools import count
 
-from actors.run_events.planning import InputRefused, MemberGlitched
+from actors.run_events.flow import WorkResumed
+from actors.run_events.planning import InputRefused, MemberGlitched, MemberSuspended
 from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import Decision
 from actors.steps.core.fault_kinds import MAX_STRIKES, Fault
 from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
-from actors.steps.faults.judge import enter_glitch, hear
 from actors.steps.leadership.leader import Leader
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.messages import Glitched, NotFiniteReceived
@@ -38,8 +39,18 @@ def _lacks_work(change: DecisionChange, stage: int) -> bool:
     return not any(work.get(member.name) for member in change.view_before.replicas(stage))
 
 
+def _enter_glitch(context: StepContext, peer: str) -> None:
+    """Enter that a member's values were not finite, and tell its owner and the run's if that suspends it.
+
+    Unlike other faults, every voter enters these: they also suspend founders, whose entries no commit carries.
+    """
+    rounds = context.faults.enter(peer, Fault.NOT_FINITE, is_founder=not is_contributor(context, peer))
+    if rounds and context.me.peer_id in (peer, context.leader.peer_id):
+        context.notify(MemberSuspended(context.step, context.named(peer), rounds))
+
+
 class Glitches(Part):
-    """Reports this member's glitches, and counts everybody's strikes within a round. The judge enters those that last.
+    """Reports this member's glitches, and counts everybody's strikes within a round.
 
     A suspended member is excluded from each round that can do without it. It keeps its vote and follows the commits,
     so it needs neither a pardon nor an admission to work again.
@@ -65,7 +76,7 @@ class Glitches(Part):
         """The stage whose founders have to show whether they also fail without the contributors."""
 
     def decided(self, change: DecisionChange) -> None:
-        """Let the strikes of a round expire."""
+        """Let the strikes of a round expire, and end the suspensions that have run out."""
         context = self._context
         if change.next_step or change.rolled_back:
             self._strikes.clear()
@@ -73,8 +84,18 @@ class Glitches(Part):
             if self._tested_stage is not None and not _lacks_work(change, self._tested_stage):
                 self._tested_stage = None
             context.faults.excluded_from_round = set()
+            self._end_round(change.decision)
         if self._tested_stage is not None:
             context.faults.excluded_from_round |= context.decision.contributors & context.view.peers
+
+    def _end_round(self, decision: Decision) -> None:
+        """Take over the faults that a commit names, so that they outlast their leader."""
+        context = self._context
+        if decision.record is not None:
+            context.faults.adopt(entry for entry in decision.record.faults if entry.peer in decision.contributors)
+        for peer in context.faults.end_round(context.view.peers, self._leader.may_return):
+            if context.leader.peer_id == context.me.peer_id:
+                context.notify(WorkResumed(context.step, context.name(peer)))
 
     # What happens here
 
@@ -107,7 +128,7 @@ class Glitches(Part):
             context.notify(MemberGlitched(context.step, context.named(sender)))
         if not is_contributor(context, sender):
             self._failures.setdefault(member.stage, Counter())[sender] += 1
-        enter_glitch(context, sender)
+        _enter_glitch(context, sender)
         self._draw_consequences(member)
         if not context.failed:
             self._leader.work_dropped(sender)
@@ -123,13 +144,13 @@ class Glitches(Part):
         if accused is None or not self._may_accuse(sender, accused):
             context.ignore("an accusation that does not count")
             return
-        hear(context, sender, message.peer, Fault.NOT_FINITE)
+        context.trust.hear(sender, message.peer, Fault.NOT_FINITE)
         if not self._add_strike(message.peer, sender, message.number):
             return
         if self._tells_user(message.peer):
             context.notify(InputRefused(context.step, context.named(message.peer), context.name(sender)))
         if self._outranks(sender, message.peer):
-            enter_glitch(context, message.peer)
+            _enter_glitch(context, message.peer)
         self._draw_consequences(accused)
         if not context.failed:
             self._leader.work_dropped(message.peer, (message.purpose, message.index))
@@ -142,7 +163,7 @@ class Glitches(Part):
         if route is None or not {sender, message.peer} <= set(route.replicas):
             context.ignore("an accusation that does not count")
             return
-        is_confirmed = hear(context, sender, message.peer, Fault.NOT_FINITE)
+        is_confirmed = context.trust.hear(sender, message.peer, Fault.NOT_FINITE)
         if is_confirmed and self._tells_user(message.peer):
             context.notify(InputRefused(context.step, context.named(message.peer), context.name(sender)))
         self._leader.values_refused(sender, accused.peer_id, key, is_confirmed=is_confirmed)

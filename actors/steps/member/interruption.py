@@ -83,6 +83,6 @@ class Interruption(Part):
         report = context.plan.reported
         if report is None or report.slot != context.paxos.slot or self._snapshots.is_paused:
             return False
-        # A later order needs a new report, which it will not send. Only flowing averages go on beside later orders.
+        # A later order needs a new report, which it will not send.
         is_current = context.plan.last_order <= (report.slot, report.ballot, report.number)
-        return is_current or context.setup.has_flowing_rounds
+        return is_current or context.trust.averages_outlast_orders

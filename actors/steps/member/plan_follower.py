@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 
 from actors.steps.averaging.messages import GradientSlice
-from actors.steps.claims.losses import loss_sums
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.leader_messages import (
     Heartbeat,
@@ -28,7 +27,6 @@ from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.planning.signed_averages import sign_average, statement_of
-from actors.steps.rounds.choice import kind_of
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.shared.cut_orders import routes_of, with_group, workers_of
 from actors.steps.rounds.shared.part_rules import CompletedAverage
@@ -167,7 +165,7 @@ class PlanFollower(Part):
         context.plan.interrupted = (context.plan.interrupted - context.peers.reachable) & context.plan.workers
         context.adopt_plan(context.plan.last_order, routes_of(plan, context.setup.stages))
         context.everyone.plan_adopted()
-        kind = kind_of(context)
+        kind = self._worker.kinds.current
         if kind.ends_averages(plan):
             self._averaging.abandon()
         if plan.opens_round:
@@ -300,7 +298,7 @@ class PlanFollower(Part):
             snapshots=context.rollback_candidates if order.signed else (),
             sketches=self._averaging.sketches(order, digest),
             attention_logit=worker.attention_logit,
-            loss_sums=loss_sums(context, order, worker.counted),
+            loss_sums=context.trust.loss_sums(order, worker.counted),
             probed_by=self._averaging.probed_by,
         )
         if digest and context.packs_work((COUNTED * len(report.counted)).weight):

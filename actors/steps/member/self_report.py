@@ -19,7 +19,6 @@ from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, is_guest, writers
 from actors.steps.durability.messages import StoreAccess
-from actors.steps.rounds.choice import kind_of
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.schema.packed_work import PackedWork
 
@@ -102,7 +101,7 @@ class SelfReport(Part):
             held_before=context.setup.held_before if context.view.number == 0 else (),
             averaged=self._averaged(),
         )
-        return packed_report(context, kind_of(context).told(report))
+        return packed_report(context, self._worker.kinds.current.told(report))
 
     def unreachable(self) -> tuple[str, ...]:
         """Members that this participant cannot reach. In a large mesh, gossip tells the leader who is gone."""

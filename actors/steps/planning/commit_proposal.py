@@ -265,7 +265,7 @@ def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> Com
 
 def _site_witnesses(context: StepContext) -> set[str]:
     """Return the names of the members whose profiles show whether the lab's link is full, however low their load."""
-    if not context.setup.has_flowing_rounds:
+    if not context.trust.weighs_site_links:
         return set()
     return set(map(context.name, founders_among(context, context.view.peers)))
 

@@ -13,7 +13,6 @@ from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import is_contributor
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
-from actors.steps.faults.judge import enter_fault, hear, is_heard
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MemberReports
 
@@ -51,7 +50,7 @@ class Disruptions:
         """A member forces a new plan."""
         self._counts[peer] += times
         too_often = self._may_lie(peer) and self._counts[peer] >= MAX_DISRUPTIONS
-        if (too_often or not is_heard(self._context, peer)) and peer not in self._member_reports.excluded:
+        if (too_often or not self._context.trust.is_heard(peer)) and peer not in self._member_reports.excluded:
             self._exclude(peer, "its reports keep forcing new plans")
 
     def count_report(self, peer: str) -> None:
@@ -67,8 +66,8 @@ class Disruptions:
         for reporter in reporters:
             self.count(reporter, FALSE_COMPLETION)
         for suspect in reporters or [peer]:
-            if hear(self._context, peer, suspect, Fault.DISRUPTS):
-                enter_fault(self._context, suspect, Fault.DISRUPTS, "it has reported work that was not done")
+            if self._context.trust.hear(peer, suspect, Fault.DISRUPTS):
+                self._context.trust.enter_fault(suspect, Fault.DISRUPTS, "it has reported work that was not done")
 
     def believes_done(self, sender: str, message: MicrobatchDone) -> bool:
         """Whether a completion counts: once for each planned route."""

@@ -9,7 +9,6 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.step_state import StepContext
-from actors.steps.faults.reachability import Reachability
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from actors.steps.planning.stage_attempts import StageAttempts
 from actors.steps.routing.connected_workers import disconnected, find_route, most_stranded
@@ -37,7 +36,7 @@ class MemberReports:
         self._excluded_last = ""
         self.disconnected: set[str] = set()
         """Excluded as long as they cannot reach others that they need."""
-        self.reachability = Reachability(context)
+        self.reachability = context.trust.link_policy()
 
     def stage_of(self, peer: str) -> int | None:
         """Return the stage of a member."""
@@ -201,12 +200,10 @@ class MemberReports:
         corpus = [peer for peer, report in self.reports.items() if report.data_ok]
         strict = self.resets > MAX_RESETS
         workers = self.workers()
-        is_open = bool(self._context.setup.layout.reserved_stages)
-        founders = founders_among(self._context, workers) if is_open else []
+        founders = founders_among(self._context, workers) if self._context.setup.layout.reserved_stages else []
         stages = self.by_stage(workers)
-        unreachable = self.unreachable
-        if is_open:
-            unreachable = self.reachability.judge(stages, unreachable, corpus, strict=strict)
+        unreachable = self.reachability.judge(stages, self.unreachable, corpus, strict=strict)
+        if self.reachability.giving_way:
             self.disconnected = set(self.reachability.giving_way)
             stages = self.by_stage(self.workers())
         self.disconnected |= disconnected(stages, unreachable, corpus, strict=strict, founders=founders)

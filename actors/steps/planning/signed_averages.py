@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from actors.steps.averaging.grid import Grid
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.consensus.receipts import Work
 from actors.steps.core.arrays import average_digest, same_squares
+from actors.steps.core.policies import ReduceTree
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.digest import digest
 from actors.steps.schema.signed_sum import SignedSum
@@ -85,8 +85,8 @@ def disproved(
     proofs: DecisionProofs,
     order: StartAveraging,
     reports: Mapping[str, ReadyToCommit],
-    grid_of: Callable[[int], Grid | None] = lambda replicas: None,
-    seated: Callable[[Sequence[str], tuple[int, ...]], tuple[tuple[str, ...], Grid | None]] | None = None,
+    grid_of: Callable[[int], ReduceTree | None] = lambda replicas: None,
+    seated: Callable[[Sequence[str], tuple[int, ...]], tuple[tuple[str, ...], ReduceTree | None]] | None = None,
 ) -> dict[str, str]:
     """Return replicas that the signed sums of a round prove wrong -> how. It needs no majority.
 

@@ -79,14 +79,17 @@ class ReplicaRound(Part):
     Args:
         context: shared state.
         none_behind: called before an export if all replicas of the stage take part in its round.
+        kinds: the run's kinds of round; by default only exact ones.
     """
 
-    def __init__(self, context: StepContext, none_behind: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, context: StepContext, none_behind: Callable[[], None] = lambda: None, kinds: RoundKinds | None = None
+    ) -> None:
         super().__init__(context)
         self._none_behind = none_behind
         self.sizes: PartSizes | None = None
         """Checks the norm of each replica's gradient against the others', in a run that checks work."""
-        self._kinds = RoundKinds(context)
+        self._kinds = kinds or RoundKinds(context)
         self._all_rules = {kind: kind.part_rules(self) for kind in self._kinds.all}
         self.helpers = tuple(self._all_rules.values())
         self._rules = self._all_rules[self._kinds.current]

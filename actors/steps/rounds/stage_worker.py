@@ -69,7 +69,7 @@ class StageWorker(Part):
     be counted is started.
     """
 
-    def __init__(self, context: StepContext) -> None:
+    def __init__(self, context: StepContext, kinds: RoundKinds | None = None) -> None:
         super().__init__(context)
         self.watch = PassWatch()
         self._entries: dict[Key, _Entry] = {}
@@ -94,17 +94,17 @@ class StageWorker(Part):
         self._told_speed = 0.0
         self.tokens_per_s = 0.0
         """Measured speed of the shards, forward and backward together, or that of uplink or downlink if it is lower."""
-        self._kinds = RoundKinds(context)
-        self._works = {kind: kind.work(self) for kind in self._kinds.all}
+        self.kinds = kinds or RoundKinds(context)
+        self._works = {kind: kind.work(self) for kind in self.kinds.all}
         self.helpers: tuple[RoundWork, ...] = tuple(self._works.values())
-        self._work = self._works[self._kinds.current]
+        self._work = self._works[self.kinds.current]
         self.queue.given = lambda job: self._work.given(job)
 
     def decided(self, change: DecisionChange) -> None:
         """In another step, forget the last one; in the same step, continue."""
         for work in self.helpers:
             work.decided(change)
-        self._work = self._works[self._kinds.current]
+        self._work = self._works[self.kinds.current]
         if change.next_step or change.rolled_back:
             self.begin_step()
         elif change.restarts_step:  # the wrong values of a member that has cheated may have reached every stage

@@ -107,7 +107,7 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
-    min_gain = OPEN_GAIN if setup.layout.has_holders and setup.has_flowing_rounds else MIN_GAIN
+    min_gain = OPEN_GAIN if setup.layout.has_holders and context.trust.weighs_site_links else MIN_GAIN
     if slowest in context.decision.reserved:
         min_gain = RESERVED_GAIN
     if best_move(speeds, {member.peer_id: (slowest,) for member in members}, min_gain) is None:
@@ -159,7 +159,7 @@ def founder_move(
     move = next(placement.moves_to(slowest, stages, 1 / LACKING), None)
     if spent:
         return move
-    weighs_run = setup.has_flowing_rounds
+    weighs_run = context.trust.weighs_site_links
     if weighs_run and move is not None and not placement.gains_with(move):
         move = None
     for target, since in sorted(context.times.holder_missed_at.items()):

@@ -128,7 +128,7 @@ class _Draft:
 
     def convict(self) -> tuple[Evidence, ...]:
         """Remove one participant whose work is proven wrong; return the evidence."""
-        for peer, evidence in self._context.evidence.items():
+        for peer, evidence in self._context.checks.evidence.items():
             if peer != self._context.me.peer_id:
                 self.members.pop(peer, None)
                 return (evidence,)
@@ -329,7 +329,7 @@ def next_view(
     spares = tuple(sorted(draft.spares))
     is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
     between_rounds = idle and not spent and not context.plan.routes
-    pardon = context.pardon if between_rounds or (idle and member_reports.missing_stages()) else None
+    pardon = context.checks.pardon if between_rounds or (idle and member_reports.missing_stages()) else None
     convicted = [peer for peer in decision.convicted if pardon is None or peer != pardon.peer]
     is_paused = idle and not member_reports.origins()  # a mix that nobody can read must not be final
     changes = next_changes(context) if between_rounds or is_paused else decision.changes

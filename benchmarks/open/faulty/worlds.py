@@ -10,13 +10,14 @@ from functools import partial
 from typing import Any
 
 from actors.run_events.base import RunEvent
-from actors.steps.averaging.messages import CodecSums, GradientSlice, SumTerm
+from actors.steps.averaging.messages import GradientSlice
 from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, Traffic
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.core import effects, events
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Purpose
+from actors.steps.open_run.messages import CodecSums, SumTerm
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.protocol import StepProtocol
 from actors.steps.schema.message import Channel

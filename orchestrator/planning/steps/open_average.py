@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from functools import lru_cache
 
-from actors.steps.averaging.grid import LINK_SHARE, grid_for
-from actors.steps.averaging.ownership import grid_weights, sent_vectors, weights_for
+from actors.steps.averaging.grid import LINK_SHARE, grid_for, grid_weights
+from actors.steps.averaging.ownership import sent_vectors, weights_for
 from actors.steps.core.setup import StepSetup
 
 LINKS = int(LINK_SHARE * StepSetup.max_links)

@@ -14,8 +14,8 @@ from statistics import fmean, median
 
 import numpy as np
 
-from actors.steps.averaging.grid import LINK_SHARE
-from actors.steps.averaging.ownership import grid_weights, sent_vectors, weights_for
+from actors.steps.averaging.grid import LINK_SHARE, grid_weights
+from actors.steps.averaging.ownership import sent_vectors, weights_for
 from actors.steps.consensus.committee import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
 from actors.steps.core.setup import StepSetup

@@ -12,14 +12,18 @@ import pytest
 
 from actors.messaging.registry import message_classes
 from actors.steps import dispatcher, protocol
-from actors.steps.checks import parts as checks
+from actors.steps.checks import step_hooks as checks
 from actors.steps.core import events
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.dispatcher import ORDER, Dispatcher, in_order, with_helpers
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
+from actors.steps.large_mesh.step_hooks import LargeMesh
+from actors.steps.open_run.trust import OpenRunTrust
 from actors.steps.pipeline.messages import Backward
+from actors.steps.rounds.choice import RoundKinds
+from actors.steps.rounds.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.rounds.flowing.memory import FlowMemory
 from actors.steps.rounds.stage_worker import StageWorker
 from tests.actors.steps.support.builders import Desk, decision_of, voters
@@ -34,11 +38,14 @@ BY_DISPATCHER = {
     events.LocalFailure,
 }
 MADE = {**vars(protocol), **vars(checks)}
-PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(one, Part)]
+PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(one, Part) and one is not Part]
 PARTS.remove(protocol.Departure)  # GoingAway takes its place, and inherits its handlers
 PARTS.remove(protocol.Interruption)  # likewise Handover
-PARTS.append(FlowMemory)
-PARTS += map(type, with_helpers([*StageWorker(context()).helpers, *protocol.ReplicaRound(context()).helpers]))
+PARTS += [LargeMesh, OpenRunTrust, FlowMemory, FlowReports]
+CONTEXT = context()
+KINDS = RoundKinds(CONTEXT, [FlowingRounds(CONTEXT)])
+OWNERS = (StageWorker(CONTEXT, KINDS), protocol.ReplicaRound(CONTEXT, kinds=KINDS))
+PARTS += map(type, with_helpers([helper for owner in OWNERS for helper in owner.helpers]))
 
 
 def handled() -> dict[Any, type[Part]]:

@@ -17,7 +17,8 @@ from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.durability.messages import PartWritten, StageComplete
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
-from actors.steps.sender_rules import RULES
+from actors.steps.schema.message import Message
+from actors.steps.sender_rules import RULES, all_rules
 from tests.actors.steps.support.builders import (
     Desk,
     context_of,
@@ -36,7 +37,10 @@ ROUTE = PlannedRoute((6, 0, 1), "b", ("a", "c"))
 
 
 def test_every_message_has_a_rule() -> None:
-    assert set(RULES) == set(message_classes())
+    def leaves(base):
+        return {leaf for derived in base.__subclasses__() for leaf in leaves(derived) or [derived]}
+
+    assert set(all_rules()) == set(message_classes()) == leaves(Message)
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def forwarders(seed: int, **changes: Any) -> Counter[str]:
     )
     while not world.decided:
         world.run(0.5)
-    tree = world.up()[0].core.forwarder.tree
+    tree = world.up()[0].core.context.mesh.forwarder.tree
     others = [member.peer_id for member in tree.view.members if member.peer_id not in tree.voters]
     highest = next(above[0] for peer in others if (above := tree.above(peer, lambda peer: True)))
     bad.names = {world.nodes[peer].name for peer in (highest, *rng.sample(others, len(others) // 4 - 1))}

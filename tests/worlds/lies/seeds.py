@@ -69,7 +69,7 @@ def build(
 
         def __init__(self, *given: Any, **named: Any) -> None:
             super().__init__(*given, **named)
-            self.forwarder.intercept = partial(meddle, self.context.me.name)
+            self.context.mesh.intercept = partial(meddle, self.context.me.name)
 
     settings: dict[str, Any] = {"few": few_for(seed), **setup}
     world = StepWorld(seed, layout, quality, Trace(), Protocol, meddle=meddle, liar=name, **settings)

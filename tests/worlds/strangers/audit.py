@@ -8,12 +8,13 @@ import numpy as np
 
 from actors.run_events.flow import WorkLeftOut
 from actors.run_events.leadership import StepPaused
-from actors.steps.averaging.messages import GradientSlice, SumFault, SumsRefused
+from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.holdings import refusal
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Tensors
+from actors.steps.open_run.messages import SumFault, SumsRefused
 from actors.steps.rounds.flowing.own_link import PATIENCE_TIMEOUTS
 from actors.steps.rounds.shared.led_slot import PauseReason
 from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, TransferKind

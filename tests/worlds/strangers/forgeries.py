@@ -6,9 +6,9 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
-from actors.steps.averaging.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.pipeline.messages import LeftOut, MicrobatchDone, PassLog
+from actors.steps.open_run.messages import LeftOut, PassLog, SlicesLate, SumFault, SumsRefused
+from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.home import Home
 from tests.worlds.strangers.sybil import Messages

@@ -12,13 +12,14 @@ import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSourceOpener
-from actors.steps.averaging.messages import AllReducePhase, CodecSums, GradientSlice, PartSize, SumsRefused
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
 from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.messages import Accepted
 from actors.steps.core import effects
 from actors.steps.core.steering_rules import owners_changes
+from actors.steps.open_run.messages import CodecSums, SumsRefused
 from orchestrator.testing.home import Home
 from orchestrator.testing.network import Quality, Site
 from orchestrator.testing.stub_crypto import StubCrypto

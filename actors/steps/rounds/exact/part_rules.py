@@ -11,7 +11,6 @@ import numpy as np
 
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import AverageFormat
-from actors.steps.averaging.grid import seated
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
 from actors.steps.averaging.part_sizes import PartSizes, steps_of
 from actors.steps.consensus.leader_messages import StartAveraging
@@ -47,7 +46,7 @@ class ExactPartRules(PartRules):
         context = self._context
         sizes = self._replica.sizes
         self._judged = None
-        group, grid = seated(context, order.groups[context.me.stage], order.weights_of(context.me.stage))
+        group, grid = context.mesh.seated(order.groups[context.me.stage], order.weights_of(context.me.stage))
         if sizes is not None and not context.setup.codec_steps.prepares(order.step):
             self._judged = sizes, format_
             work = order.work.get(context.me.peer_id, ())

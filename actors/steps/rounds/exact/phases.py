@@ -5,13 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from actors.run_events.planning import NoMicrobatchDone
-from actors.steps.claims.losses import tells_own_losses
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import founders_among
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.faults.judge import enter_fault, hear, is_corroborated
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.rounds.exact.averages import AveragingRounds
 from actors.steps.rounds.exact.planner import Planner
@@ -81,7 +79,7 @@ class WorkPhase(BaseWorkPhase):
         # A contributor without work loses nothing by going at once.
         working = [peer for peer in leaving if slot.member_reports.counted.counted.get(peer)]
         for peer in working:
-            enter_fault(context, peer, Fault.UNFINISHED)
+            context.trust.enter_fault(peer, Fault.UNFINISHED)
         return not working
 
     def _last_is_saved(self) -> bool:
@@ -115,7 +113,7 @@ class WorkPhase(BaseWorkPhase):
             slot.exclude_unreachable()
         after = reports.counted.counted.get(sender)
         if not was_reset and (before or {}).keys() - (after or {}).keys():
-            enter_fault(self._context, sender, Fault.UNFINISHED)
+            self._context.trust.enter_fault(sender, Fault.UNFINISHED)
         # In a large mesh, a report may name microbatches of the plan before the leader hears that they are done.
         has_only_added = is_large and (before or {}).keys() <= (after or {}).keys()
         as_planned = has_only_added and slot.planner.follows_plan(sender, (after or {}).keys() - (before or {}))
@@ -131,7 +129,7 @@ class WorkPhase(BaseWorkPhase):
     def microbatch_returned(self, sender: str, message: MicrobatchDone) -> LeaderPhase:
         """A member that may lie is believed once for each planned route."""
         is_passed_on = message.purpose is Purpose.VALIDATE and message.route.replicas[-1:] != (sender,)
-        if is_passed_on and sender in self._context.decision.contributors and tells_own_losses(self._context):
+        if is_passed_on and sender in self._context.decision.contributors and self._context.trust.wants_own_losses:
             return self.name
         return self.microbatch_done(message) if self._slot.disruptions.believes_done(sender, message) else self.name
 
@@ -141,7 +139,7 @@ class WorkPhase(BaseWorkPhase):
         if not self._slot.disruptions.believes_late(sender, message):
             return self.name
         key = (message.purpose, message.index)
-        if context.plan.routes.get(key) == message.route and not hear(context, sender, message.peer, Fault.SLOW):
+        if context.plan.routes.get(key) == message.route and not context.trust.hear(sender, message.peer, Fault.SLOW):
             self._slot.planner.avoid_link(sender, message.peer, key)
             return self._after_exclusions()
         return self.microbatch_late(message)
@@ -221,7 +219,7 @@ class AveragePhase(BaseAveragePhase):
         if excluded & averaging.members:
             slot.disruptions.count_report(sender)
             for peer in sorted(excluded & slot.member_reports.reachability.giving_way.keys()):
-                enter_fault(context, peer, Fault.UNCONFIRMED, "it has broken off an average")
+                context.trust.enter_fault(peer, Fault.UNCONFIRMED, "it has broken off an average")
             return self._break_off(f"{context.names(excluded)} cannot take part")
         fits = report.commit == context.step and report.all_counted == averaging.expected(sender)
         if sender in averaging.members and not fits:
@@ -236,8 +234,8 @@ class AveragePhase(BaseAveragePhase):
         if not averaging.is_current(sender, message):
             return self.name
         named = sorted(averaging.members.intersection(message.missing))
-        confirmed = [peer for peer in named if hear(context, sender, peer, Fault.STALLS)]
-        if confirmed or not named or is_corroborated(context, [sender]):
+        confirmed = [peer for peer in named if context.trust.hear(sender, peer, Fault.STALLS)]
+        if confirmed or not named or context.trust.is_corroborated(sender):
             return self._stalled(sender, message, confirmed)
         if not self._unconfirmed:
             context.timeouts.after(context.now, ("deadline",), context.setup.min_timeout_s, "")
@@ -253,7 +251,7 @@ class AveragePhase(BaseAveragePhase):
                 worst, "its part of the average is missing or not finite, or has an unusual size", Fault.STALLS
             )
         elif len(confirmed) <= 1:
-            enter_fault(context, confirmed[0] if confirmed else sender, Fault.STALLS)
+            context.trust.enter_fault(confirmed[0] if confirmed else sender, Fault.STALLS)
         return self._break_off(f"{context.name(sender)} waits for {context.names(message.missing)}")
 
     def timeout(self, timer: str, text: str) -> LeaderPhase:
@@ -271,5 +269,5 @@ class AveragePhase(BaseAveragePhase):
             if averaging.stalls_too_often(peer):
                 self._slot.exclude(peer, "it does not become ready to commit", Fault.STALLS)
             else:
-                enter_fault(self._context, peer, Fault.STALLS)
+                self._context.trust.enter_fault(peer, Fault.STALLS)
         return self._break_off(f"{self._context.names(late)} was not ready in time")

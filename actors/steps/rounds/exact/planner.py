@@ -5,29 +5,25 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import groupby, pairwise
 from operator import itemgetter
 
 from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, StragglerAvoided
-from actors.steps.claims.speeds import learn_speeds, note_trip
-from actors.steps.claims.validations import Validations, announced_losses
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import founders_among
+from actors.steps.core.policies import ValidationPolicy
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import MAX_DOUBLINGS
-from actors.steps.faults.judge import enter_fault
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
 from actors.steps.rounds.exact.merged_plan import merge_plans
 from actors.steps.rounds.shared.planner import Key, RoundPlanner
 from actors.steps.routing.connected_workers import Unreachable, connected, find_route
-from actors.steps.routing.lanes import LaneChoice
 from actors.steps.routing.route_choice import RouteChoice
 from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, segments
 
@@ -74,15 +70,8 @@ class Planner(RoundPlanner):
         """When this leader has made each plan of the step."""
 
     def adopt_reported(self, reports: Mapping[str, MemberReport]) -> set[Key]:
-        """Each member may hold only its own rows. One contributor's word gives no validation losses."""
-        context = self._context
-        if context.decision.contributors:
-            validated = announced_losses(context, reports)
-            reports = {
-                peer: replace(report, routes=replace(report.routes, validated=validated))
-                for peer, report in reports.items()
-            }
-        return merge_plans(context, reports)
+        """Each member may hold only its own rows."""
+        return merge_plans(self._context, self._context.trust.believed_plans(reports))
 
     def take_over(self, given_up: Iterable[Key] = (), losses: Sequence[float] = ()) -> None:
         """What is not under way begins again."""
@@ -116,15 +105,15 @@ class Planner(RoundPlanner):
         count = self._validation_count
         if len(self._validated) < count and self.round.is_local:
             # Members may have answered late. They have taken inner steps since, so they could not validate again.
-            losses = announced_losses(self._context, self._member_reports.reports)
+            losses = self._context.trust.announced_losses(self._member_reports.reports, self._context.step)
             if len(losses) == count:
                 self._validated = dict(enumerate(losses))
         return [index for index in range(count) if index not in self._validated]
 
     @property
-    def _validations(self) -> Validations:
+    def _validations(self) -> ValidationPolicy:
         workers = [peer for stage in self._active for peer in stage]
-        return Validations(self._context, self._choose_origins(workers), self._active)
+        return self._context.trust.validation_policy(self._choose_origins(workers), self._active)
 
     def begin_step(self) -> RemainingWork:
         """Turn to the next step of the round. Those that were late get work again, as they do after a commit."""
@@ -166,7 +155,7 @@ class Planner(RoundPlanner):
         route = message.route
         is_new = self._finished.get((message.purpose, message.index)) != route.plan
         if is_new and message.purpose is Purpose.TRAIN and route.plan in self._planned_at:
-            note_trip(self._context, route.replicas, self._planned_at[route.plan])
+            self._context.trust.microbatch_returned(route.replicas, self._planned_at[route.plan])
         for peer in (route.origin, *route.replicas):
             self._late.pop(peer, None)
         self._finished[message.purpose, message.index] = route.plan
@@ -231,7 +220,7 @@ class Planner(RoundPlanner):
             case (worker,):
                 highest = (straggler.returned + 1) * context.setup.tokens_per_microbatch / seconds
                 self._slow_workers[worker] = STRAGGLER_SPEED * highest
-                enter_fault(context, worker, Fault.SLOW if straggler.returned else Fault.HOLDS_UP)
+                context.trust.enter_fault(worker, Fault.SLOW if straggler.returned else Fault.HOLDS_UP)
         self._overdue.update(key for key, route in context.plan.routes.items() if straggler.segment in segments(route))
         self.planned = False
         names = tuple(map(context.named, straggler.segment))
@@ -242,7 +231,7 @@ class Planner(RoundPlanner):
         if self._context.plan.routes.get((message.purpose, message.index)) == message.route:
             if not self.round.excuses(message.peer):
                 self._late[message.peer] += 1
-                enter_fault(self._context, message.peer, Fault.SLOW)
+                self._context.trust.enter_fault(message.peer, Fault.SLOW)
             self._overdue.add((message.purpose, message.index))
             self.planned = False
 
@@ -307,13 +296,14 @@ class Planner(RoundPlanner):
         context = self._context
         origins = {route.origin for key, route in context.plan.routes.items() if key in self._open}
         if len(origins) == 1:
-            enter_fault(context, origins.pop(), Fault.SLOW)
+            context.trust.enter_fault(origins.pop(), Fault.SLOW)
 
     def plan(self, number: int, left: RemainingWork) -> Plan:
         """Return the order that gives each remaining microbatch a route. One that is under way keeps its route."""
         context = self._context
         member_reports = self._member_reports
-        learn_speeds(context, {peer: report.tokens_per_s for peer, report in member_reports.reports.items()})
+        claims = {peer: report.tokens_per_s for peer, report in member_reports.reports.items()}
+        context.speeds.learn(context.trust.believed_speeds(claims))
         workers = member_reports.active_workers()
         place = (context.paxos.slot, context.paxos.promised, number)
         self._active = member_reports.by_stage(workers)
@@ -348,9 +338,8 @@ class Planner(RoundPlanner):
         context = self._context
         member_reports = self._member_reports
         before = self._context.plan.routes
-        choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
         stages = self._averaging_workers() if left.are_repeats else self._active
-        choice = choose(
+        choice = context.mesh.route_choice(
             stages,
             self._choose_origins(workers),
             {peer: context.speeds.of(peer) for peer in workers},
@@ -438,7 +427,7 @@ class Planner(RoundPlanner):
         nothing = ("",) * self._context.setup.stages
         before = self._context.plan.routes.get(key)
         if key[0] is Purpose.VALIDATE:
-            return self._validations.wanted(key[1])
+            return self._validations.wanted(key[1]) or nothing
         counted = self._member_reports.counted
         possible = [peer if peer not in counted.interrupted else "" for peer in before.credited] if before else nothing
         if (

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 
-from actors.steps.claims.losses import tells_own_losses
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.receipts import Work
@@ -108,7 +107,7 @@ class ExactWork(RoundWork):
     def passing_on(self, message: Forward, event: Computed, loss: float) -> None:
         """Tell the leader the loss of a validation, since an origin could change it."""
         context = self._context
-        if event.job.kind is JobKind.EVALUATE and tells_own_losses(context):
+        if event.job.kind is JobKind.EVALUATE and context.trust.wants_own_losses:
             done = MicrobatchDone(message.step_id, message.index, message.purpose, loss, message.route, event.tally)
             self._validated[message.index] = done
             context.send(context.leader.peer_id, done)

@@ -11,8 +11,8 @@ from itertools import chain
 from actors.run_events.flow import CodecNotLearned
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.codec_sketch import boundaries_agree, differing_sides, is_plausible, sum_spans
-from actors.steps.averaging.grid import Grid, flowing_grid_of, seated
-from actors.steps.averaging.ownership import FEWEST_PARTS, grid_weights, weights_for
+from actors.steps.averaging.grid import Grid, flowing_grid_of, grid_weights, seated
+from actors.steps.averaging.ownership import FEWEST_PARTS, weights_for
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision

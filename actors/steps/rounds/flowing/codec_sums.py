@@ -14,12 +14,12 @@ import numpy as np
 
 from actors.steps.averaging.codec_sketch import sum_spans
 from actors.steps.averaging.formats import format_of_step
-from actors.steps.averaging.messages import CodecSums, CodecSumsRequest
 from actors.steps.consensus.flow_orders import SumsSource
 from actors.steps.core.arrays import Float32, KeptGradient, average_digest, digest, largest_chunk
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
+from actors.steps.open_run.messages import CodecSums, CodecSumsRequest
 from actors.steps.rounds.shared.part_rules import CompletedAverage, Replica
 from actors.steps.state_transfer.chunks import Chunking
 from sharding.codecs.formats import may_learn_sums

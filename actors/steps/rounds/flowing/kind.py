@@ -7,18 +7,21 @@ from functools import cached_property
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, StartAveraging
-from actors.steps.core.part import Part
+from actors.steps.core.part import Part, on_message
+from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.pipeline.messages import PassLog
+from actors.steps.leadership.leader import Leader
+from actors.steps.open_run.messages import PassLog, SlicesLate
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.rounds.flowing.averages import FlowAverages
+from actors.steps.rounds.flowing.ledger import is_among
 from actors.steps.rounds.flowing.memory import FlowMemory
 from actors.steps.rounds.flowing.part_rules import FlowPartRules
 from actors.steps.rounds.flowing.phases import FlowAveragePhase, FlowSlot, FlowWorkPhase
 from actors.steps.rounds.flowing.planner import FlowPlanner
 from actors.steps.rounds.flowing.work import FlowWork
 from actors.steps.rounds.shared.kind import RoundKind
-from actors.steps.rounds.shared.leader_phase import Phase
+from actors.steps.rounds.shared.leader_phase import LeaderPhase, Phase
 from actors.steps.rounds.shared.led_slot import LedSlot
 from actors.steps.rounds.shared.part_rules import PartRules, Replica
 from actors.steps.rounds.shared.work import RoundWork, Worker
@@ -34,6 +37,13 @@ class FlowingRounds(RoundKind):
     def memory(self) -> FlowMemory:
         """What a leader keeps from slot to slot."""
         return FlowMemory(self._context)
+
+    @property
+    def applies(self) -> bool:
+        context = self._context
+        if not context.setup.trains or context.setup.hosted:
+            return False
+        return context.step >= 0 and context.is_local(context.step)
 
     def slot(self, admission_queue: AdmissionQueue) -> LedSlot:
         reports = MemberReports(self._context)
@@ -51,15 +61,8 @@ class FlowingRounds(RoundKind):
     def carries_reports(self) -> bool:
         return True
 
-    @property
-    def lasting_parts(self) -> tuple[Part, ...]:
-        return (self.memory,)
-
     def member_reported(self, sender: str, report: MemberReport) -> None:
         self.memory.ledger.add_report(sender, report)
-
-    def work_logged(self, sender: str, log: PassLog) -> None:
-        self.memory.add_log(sender, log)
 
     def member_ready(self, sender: str, message: ReadyToCommit) -> None:
         self.memory.add_downlink(sender, message.profile.down_bytes_per_s)
@@ -82,7 +85,7 @@ class FlowingRounds(RoundKind):
 
     def wants_report(self, group: frozenset[str]) -> bool:
         flow = self._context.plan.flow
-        return flow is not None and self._context.is_among(flow.wants_report)
+        return flow is not None and is_among(self._context, flow.wants_report)
 
     def told(self, report: MemberReport) -> MemberReport:
         # Work is in the logs. A new leader believes only founders, and only voters have all routes.
@@ -105,3 +108,31 @@ class FlowingRounds(RoundKind):
 
     def time_for_checks_s(self, due: float) -> float:
         return max(0.0, due - self._context.now)
+
+
+class FlowReports(Part):
+    """Brings what members report during a flowing round to the ledger, and to the leader's phase if that flows."""
+
+    def __init__(self, context: StepContext, memory: FlowMemory, leader: Leader) -> None:
+        super().__init__(context)
+        self._memory = memory
+        self._leader = leader
+
+    @on_message(PassLog)
+    def work_logged(self, sender: str, message: PassLog) -> None:
+        """A member says what it has computed. Voters that do not lead keep that, too."""
+        self._memory.add_log(sender, message)
+
+        def logged(phase: Phase) -> LeaderPhase:
+            if isinstance(phase, FlowWorkPhase | FlowAveragePhase):
+                return phase.work_logged(sender, message)
+            return phase.name
+
+        self._leader.advance(logged)
+
+    @on_message(SlicesLate)
+    def slices_late(self, sender: str, message: SlicesLate) -> None:
+        """A replica says who is behind in its average."""
+        self._leader.advance(
+            lambda phase: phase.slices_late(sender, message) if isinstance(phase, FlowAveragePhase) else phase.name
+        )

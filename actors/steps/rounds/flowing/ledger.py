@@ -12,7 +12,8 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
-from actors.steps.pipeline.messages import PassLog
+from actors.steps.open_run.messages import PassLog
+from actors.steps.schema.bitmap import has_bit
 
 
 @dataclass
@@ -150,3 +151,8 @@ class RoundLedger:
             clean = [index for index in arrived if without.isdisjoint(self.routes.get(index, ()))]
             means.append(fmean(self.losses[index] for index in clean or arrived or self.losses))
         return means
+
+
+def is_among(context: StepContext, members: bytes) -> bool:
+    """Whether a bitmap of the view's members has this participant."""
+    return has_bit(members, context.view.route_indices((context.me.peer_id,))[0])

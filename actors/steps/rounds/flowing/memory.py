@@ -7,7 +7,6 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from actors.run_events.flow import WorkResumed
-from actors.steps.averaging.messages import SumFault, SumsRefused
 from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
@@ -25,7 +24,7 @@ from actors.steps.core.site_load import Worker, crossings, link_of
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.useful_uplink import LAB_UPLINK, MBIT
 from actors.steps.faults.judge import enter_fault, tell
-from actors.steps.pipeline.messages import PassLog
+from actors.steps.open_run.messages import PassLog, SumFault, SumsRefused
 from actors.steps.rounds.flowing.ledger import RoundLedger
 from actors.steps.rounds.flowing.own_link import OwnLink
 from actors.steps.rounds.flowing.pace import Pace

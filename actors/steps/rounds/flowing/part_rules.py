@@ -17,13 +17,14 @@ from actors.steps.averaging.clipping import ClippedAllReduce, CountedParts, typi
 from actors.steps.averaging.codec_sketch import sketches_of
 from actors.steps.averaging.formats import AverageFormat
 from actors.steps.averaging.grid import flowing_grid_of, seated
-from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize, SlicesLate, SumFault, SumsRefused
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.core.arrays import Chunk, Float32
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import on_timer
 from actors.steps.core.step_state import StepContext
+from actors.steps.open_run.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.rounds.flowing.codec_sums import CodecSumsTransfer, hands_on_sums
 from actors.steps.rounds.flowing.sum_checks import CheckedAttempt, SumChecks
 from actors.steps.rounds.shared.part_rules import CompletedAverage, PartRules, Refusal, Replica

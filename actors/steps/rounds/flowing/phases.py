@@ -6,7 +6,6 @@ import math
 from collections.abc import Collection
 
 from actors.run_events.flow import RoundReopened
-from actors.steps.averaging.messages import SlicesLate
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.core.fault_kinds import Fault
@@ -14,7 +13,8 @@ from actors.steps.core.founders import founders_among
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.faults.judge import enter_fault, is_heard
-from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate, PassLog
+from actors.steps.open_run.messages import PassLog, SlicesLate
+from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.rounds.flowing.averages import FlowAverages
 from actors.steps.rounds.flowing.planner import FlowPlanner
 from actors.steps.rounds.flowing.route_losses import RoutedLoss

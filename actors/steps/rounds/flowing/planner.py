@@ -33,8 +33,6 @@ from actors.steps.rounds.flowing.blame import Blame
 from actors.steps.rounds.flowing.memory import Flight, FlowMemory
 from actors.steps.rounds.shared.planner import Key, RoundPlanner
 from actors.steps.routing.connected_workers import connected, find_route
-from actors.steps.routing.lanes import LaneChoice
-from actors.steps.routing.route_choice import RouteChoice
 from actors.steps.schema.bitmap import to_bitmap
 from actors.steps.schema.packed_work import added_bytes
 
@@ -523,8 +521,7 @@ class FlowPlanner(RoundPlanner):
         ):
             speeds |= {peer: min(speeds[peer], limit) for peer in replicas}
         speeds |= self._spared_cards(speeds)
-        choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
-        choice = choose(self._active, self._origins, speeds, reports.unreachable, {}, mixes=True)
+        choice = context.mesh.route_choice(self._active, self._origins, speeds, reports.unreachable, {}, mixes=True)
         choice.add_queued(flight.route for flight in led.flights.values())
         overlooked = self._overlooked()
         is_only_plan = not led.released and len(keys) >= self._end

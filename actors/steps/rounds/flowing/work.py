@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
-from actors.run_events.flow import WorkLeftOut
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
@@ -19,11 +18,13 @@ from actors.steps.consensus.receipts import Work, seen_work
 from actors.steps.core.effects import Discard
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import on_message, on_timer
+from actors.steps.core.part import on_timer
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
-from actors.steps.core.step_state import MAX_REASON, StepContext
-from actors.steps.pipeline.messages import Forward, LeftOut, MicrobatchDone, PassLog
+from actors.steps.core.step_state import StepContext
+from actors.steps.open_run.messages import PassLog
+from actors.steps.pipeline.messages import Forward, MicrobatchDone
 from actors.steps.pipeline.schedules import SCHEDULES
+from actors.steps.rounds.flowing.ledger import is_among
 from actors.steps.rounds.flowing.speed import SpeedMeter
 from actors.steps.rounds.shared.work import PROBE_GROWTH, RoundWork, Worker
 from actors.steps.schema.bitmap import has_bit
@@ -176,7 +177,7 @@ class FlowWork(RoundWork):
         for index, done in current.validated.items():  # a leader misses these during a vote, and a new one has none
             if context.plan.routes.get((Purpose.VALIDATE, index)) == done.route:
                 context.send(context.leader.peer_id, done)
-        if context.is_among(flow.wants_log) or (current.is_void and self._is_routed):
+        if is_among(context, flow.wants_log) or (current.is_void and self._is_routed):
             for message in self._whole_log(current):
                 context.send(context.leader.peer_id, message)
 
@@ -193,15 +194,6 @@ class FlowWork(RoundWork):
             self._worker.reset()
         self._round = _Round(opening, is_void=self._may_have_worked and self._context.plan.last_plan != opening)
         self._may_have_worked = False
-
-    @on_message(LeftOut)
-    def left_out(self, peer: str, message: LeftOut) -> None:
-        """Tell this machine's user what the leader has decided."""
-        context = self._context
-        if context.view.has_vote(peer):
-            context.notify(WorkLeftOut(message.step, context.me.name, message.reason[:MAX_REASON]))
-        else:
-            context.ignore("a notice from a participant that does not lead")
 
     # Passes
 

@@ -7,17 +7,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from actors.steps.averaging.grid import Grid, grid_of, seated
-from actors.steps.averaging.ownership import grid_weights, weights_for
-from actors.steps.claims.losses import bounded_losses
-from actors.steps.claims.reports import bounded_reports
+from actors.steps.averaging.ownership import weights_for
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import FIXED, PACKED_WORK
 from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.policies import ReduceTree
 from actors.steps.core.step_state import StepContext
-from actors.steps.faults.judge import enter_fault
-from actors.steps.faults.keeper import with_faults
 from actors.steps.planning.commit_proposal import (
     commit_record,
     contradicting,
@@ -94,9 +90,8 @@ class RoundAverages(ABC):
     def _weights(self, group: Sequence[str]) -> tuple[int, ...]:
         context = self._context
         rates = context.speeds.uplinks(group)
-        if grid_of(context, len(group)) is None:
-            return weights_for(rates)
-        return grid_weights(rates)
+        weights = context.mesh.tree_weights(rates)
+        return weights_for(rates) if weights is None else weights
 
     @property
     def can_resume(self) -> bool:
@@ -182,16 +177,16 @@ class RoundAverages(ABC):
         microbatches = range(0 if closing else context.setup.num_microbatches)
         losses = step_losses if is_local else [member_reports.counted.loss(index) for index in microbatches]
         sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
-        losses = bounded_losses(context, order, reports, losses)
+        losses = context.trust.recorded_losses(order, reports, losses)
         record = commit_record(
-            context, bounded_reports(context, order, reports), norm, losses, validated, sources, self._counted_at
+            context, context.trust.recorded_reports(order, reports), norm, losses, validated, sources, self._counted_at
         )
         if context.setup.train.has_pairs:
             tally = sum((reports[peer].tally for peer in order.groups[context.last_stage]), NO_TALLY)
             record = replace(record, tally=tally, validation_tally=held_out)
         record = round_record(context, record, losses, order.packed) if is_local else record
         self._enter_faults()
-        record = with_faults(context, record)
+        record = context.trust.with_faults(record)
         decision = self._completed(step_decision(context, order, reports, record, closing=closing))
         # `RoundProgress.is_full` ends a round at half of its room, so only repeats of most of it get here.
         if order.packed is not None and len(order.packed.data) > PACKED_WORK.nbytes and is_too_large(decision):
@@ -203,14 +198,14 @@ class RoundAverages(ABC):
         """Enter what shows only at the end of a round."""
         context = self._context
         for peer, other in self._member_reports.reachability.giving_way.items():
-            enter_fault(context, peer, Fault.UNCONFIRMED, f"it says that it cannot reach {context.name(other)}")
+            context.trust.enter_fault(peer, Fault.UNCONFIRMED, f"it says that it cannot reach {context.name(other)}")
 
     @abstractmethod
     def _completed(self, decision: Decision) -> Decision:
         """Return the commit with what only this kind of round can tell."""
 
-    def _seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], Grid | None]:
-        return seated(self._context, group, weights)
+    def _seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], ReduceTree | None]:
+        return self._context.mesh.seated(group, weights)
 
     def _unsigned(self, order: StartAveraging) -> list[str]:
         found = []

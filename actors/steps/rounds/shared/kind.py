@@ -7,10 +7,8 @@ from typing import ClassVar
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, StartAveraging
-from actors.steps.core.part import Part
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.pipeline.messages import PassLog
 from actors.steps.rounds.shared.leader_phase import Phase
 from actors.steps.rounds.shared.led_slot import LedSlot
 from actors.steps.rounds.shared.part_rules import PartRules, Replica
@@ -26,6 +24,11 @@ class RoundKind(ABC):
 
     def __init__(self, context: StepContext) -> None:
         self._context = context
+
+    @property
+    def applies(self) -> bool:
+        """Whether the round under way can be of this kind."""
+        return True
 
     # Leading
 
@@ -46,16 +49,8 @@ class RoundKind(ABC):
     def carries_reports(self) -> bool:
         """Whether a leader keeps the members' reports through its own change of view, instead of asking again."""
 
-    @property
-    def lasting_parts(self) -> tuple[Part, ...]:
-        """The parts in which a voter keeps what outlasts a slot."""
-        return ()
-
     def member_reported(self, sender: str, report: MemberReport) -> None:  # noqa: B027
         """A member has reported what it holds. Every kind hears of it, whichever is under way."""
-
-    def work_logged(self, sender: str, log: PassLog) -> None:  # noqa: B027
-        """A member has said what it has computed. Every kind hears of it, also at voters that do not lead."""
 
     def member_ready(self, sender: str, message: ReadyToCommit) -> None:  # noqa: B027
         """A member holds its stage's average."""

@@ -5,12 +5,11 @@ from __future__ import annotations
 import enum
 from typing import ClassVar
 
-from actors.steps.averaging.messages import SlicesLate
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.consensus.messages import Promise
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate, PassLog
+from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.rounds.shared.led_slot import LedSlot
 
 
@@ -84,14 +83,6 @@ class Phase:
 
     def microbatch_overdue(self, sender: str, message: MicrobatchLate) -> LeaderPhase:
         """A member says that a microbatch is late."""
-        return self.name
-
-    def work_logged(self, sender: str, log: PassLog) -> LeaderPhase:
-        """A member's log of a flowing round is in the ledger."""
-        return self.name
-
-    def slices_late(self, sender: str, message: SlicesLate) -> LeaderPhase:
-        """A replica says who is behind in the average of a flowing round."""
         return self.name
 
     def work_dropped(self, peer: str, key: tuple[Purpose, int] | None) -> LeaderPhase:

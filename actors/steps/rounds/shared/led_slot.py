@@ -17,7 +17,6 @@ from actors.steps.consensus.messages import Accept, Decided, Prepare
 from actors.steps.core.effects import EVERYONE, Send
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.step_state import StepContext
-from actors.steps.faults.judge import enter_fault
 from actors.steps.planning.disruptions import Disruptions
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.rounds.shared.averages import RoundAverages
@@ -296,7 +295,7 @@ class LedSlot:
         """Leave a member out of this step, and enter that as its fault. What it counted is computed again by others."""
         self.member_reports.exclude(peer)
         self._notify_excluded(peer, why)
-        enter_fault(self.context, peer, fault, why)
+        self.context.trust.enter_fault(peer, fault, why)
 
     def _exclude_disruptor(self, peer: str, why: str) -> None:
         self.exclude(peer, why, Fault.DISRUPTS)
@@ -355,7 +354,7 @@ class LedSlot:
         reports = self.member_reports
         if not context.view.tolerated or context.view.number == 0 or context.paxos.promised == 0:
             return False
-        liar = bool(context.evidence) or any(context.view.member(peer) for peer in context.proven_liars)
+        liar = bool(context.checks.evidence) or any(context.view.member(peer) for peer in context.proven_liars)
         return not liar and not reports.missing_stages() and bool(reports.origins()) and reports.has_route
 
     @property

@@ -9,7 +9,6 @@ from typing import Any, ClassVar, Protocol
 
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import AverageFormat
-from actors.steps.averaging.grid import seated
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.leader_messages import StartAveraging
@@ -86,7 +85,7 @@ class PartRules(Part, ABC):
     def rounding_key(self, order: StartAveraging) -> tuple[int, int]:
         """Return the `key` that the all-reduce is going to have."""
         stage = self._context.me.stage
-        group, _ = seated(self._context, order.groups[stage], order.weights_of(stage))
+        group, _ = self._context.mesh.seated(order.groups[stage], order.weights_of(stage))
         return order.step, group.index(self._context.me.peer_id)
 
     @abstractmethod

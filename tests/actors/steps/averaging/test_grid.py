@@ -10,9 +10,8 @@ import pytest
 
 from actors.steps.averaging.allreduce import WINDOW, AllReduce
 from actors.steps.averaging.formats import average_format
-from actors.steps.averaging.grid import grid_for, with_left_over
+from actors.steps.averaging.grid import grid_for, grid_weights, with_left_over
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.averaging.ownership import grid_weights
 from actors.steps.core import arrays
 from sharding.codecs.gradient_layout import GradientLayout
 

@@ -14,6 +14,7 @@ from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.fault_kinds import Fault
+from actors.steps.extension import extensions_of
 from actors.steps.planning.commit_proposal import commit_record
 from tests.actors.steps.support.builders import context_of, decision_of, prepared_of, report_of, voters
 
@@ -27,6 +28,7 @@ def open_run(**changes):
     decision = replace(decision_of(voters(a=0, b=0, c=0, d=0, e=1)), reserved=(1,), tickets=tickets)
     context = context_of(replace(decision, slot=4), now=10.0, **changes)
     context.setup = replace(context.setup, layout=replace(context.setup.layout, reserved_stages=[-1]))
+    extensions_of(context)
     return context
 
 

@@ -25,6 +25,7 @@ from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import JobKind, Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import AdaptiveTimeouts
+from actors.steps.extension import extensions_of
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.protocol import StepProtocol
@@ -165,6 +166,7 @@ def context_of(
     mine = decision.view.member(me) or Voter(me, 1, me.upper(), -1)
     paxos = PaxosInstance(me, 1, decision)
     context = StepContext(step_setup(**changes), mine, paxos, proofs_of(me), AdaptiveTimeouts(10.0), now=now)
+    extensions_of(context)
     context.peers.reachable = (
         set(usable) if usable is not None else {member.peer_id for member in decision.members} | {me}
     )

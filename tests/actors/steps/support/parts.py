@@ -18,6 +18,7 @@ from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Job, Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import AdaptiveTimeouts
+from actors.steps.extension import extensions_of
 from actors.steps.pipeline.messages import Forward
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.rounds.stage_worker import StageWorker
@@ -89,6 +90,7 @@ def context(
         proofs_of(me),
         AdaptiveTimeouts(FLOOR),
     )
+    extensions_of(made)
     made.held.data_ok = True
     made.peers.reachable = {member.peer_id for member in members} | {me}
     made.plan.workers = frozenset(member.peer_id for member in members)

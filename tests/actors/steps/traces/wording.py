@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from string import ascii_uppercase
 from typing import Any
 
-from actors.steps.averaging.messages import AllReducePhase, GradientSlice, SlicesLate
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks import messages as checks
 from actors.steps.checks.verdict import differs
 from actors.steps.consensus import leader_messages as orders
@@ -18,6 +18,8 @@ from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as saving
+from actors.steps.open_run import messages as open_run
+from actors.steps.open_run.messages import SlicesLate
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.state_transfer import messages as transfer
 
@@ -71,15 +73,15 @@ class Wording:
                 return f"#{index}"
             case pipeline.MicrobatchLate(index=index, peer=peer):
                 return f"#{index} has not come back from {self._names[peer]}"
-            case pipeline.PassLog(is_void=True):
+            case open_run.PassLog(is_void=True):
                 return "my work of this round is void"
-            case pipeline.PassLog(forwards=forwards, counted=counted, is_closed=is_closed):
+            case open_run.PassLog(forwards=forwards, counted=counted, is_closed=is_closed):
                 news = {"forward": forwards, "counted": counted}
                 parts = [f"{what} {self._microbatches(indices)}" for what, indices in news.items() if indices]
                 return listed([*parts, "that is all"] if is_closed else parts, "nothing new")
             case pipeline.Glitched():
                 return "I have computed a value that is not finite"
-            case pipeline.LeftOut(reason=reason):
+            case open_run.LeftOut(reason=reason):
                 return reason
             case orders.ReportUpdate(report=report):
                 return self._report(report)

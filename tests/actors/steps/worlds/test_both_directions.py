@@ -134,7 +134,7 @@ def test_a_sites_peak_fades_only_while_its_link_is_full(is_full):
 def test_only_a_founder_with_the_average_under_way_sets_the_time_for_listeners():
     world = settled([home(200)] * 3)
     world.until(lambda: world.is_averaging)
-    memory = world.leader.core._leader._kinds.flowing.memory
+    memory = world.leader.core._leader.kinds.all[-1].memory
     memory.add_downlink(world.named("c0").peer, 0.0)
     assert 0 not in memory.led.first_ready_at
     led = memory.led

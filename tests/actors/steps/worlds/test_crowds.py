@@ -7,13 +7,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from actors.steps.averaging.messages import AllReducePhase, SumTerm
+from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.core import effects
 from actors.steps.core.arrays import digest
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.useful_uplink import MBIT
+from actors.steps.open_run.messages import SumTerm
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds import replica_round
 from actors.steps.routing.connected_workers import disconnected

@@ -7,7 +7,7 @@ from itertools import groupby
 
 import pytest
 
-from actors.steps.averaging.messages import AllReducePhase, GradientSlice, SlicesLate
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.messages import Dispute
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.core import effects
@@ -15,7 +15,8 @@ from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.faults.suspensions import suspensions_in
-from actors.steps.pipeline.messages import Forward, MicrobatchLate, NotFiniteReceived, PassLog
+from actors.steps.open_run.messages import PassLog, SlicesLate
+from actors.steps.pipeline.messages import Forward, MicrobatchLate, NotFiniteReceived
 from sharding.config import AveragingConfig
 from tests.worlds.steps.open_world import OpenStepWorld
 
@@ -241,7 +242,9 @@ def test_a_dispute_names_members_only_if_a_founder_or_two_people_report_it():
         world.perform(world.named(sender), effects.Send(founder.peer, message))
         world.run(0.5)
         context = founder.core.context
-        return {context.name(peer): tuple(map(context.name, twins)) for peer, (_, twins) in context.disputes.items()}
+        return {
+            context.name(peer): tuple(map(context.name, twins)) for peer, (_, twins) in context.checks.disputes.items()
+        }
 
     assert not dispute("c0", "c1", "s0r0") and not dispute("c0", "c1", "s0r0")
     assert not dispute("c0", "s0r0", "c1") and not dispute("c2", "s0r0", "c1")

@@ -11,7 +11,8 @@ from actors.steps.consensus.round_trace import Timing
 from actors.steps.core import effects, events
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived, PassLog
+from actors.steps.open_run.messages import PassLog
+from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived
 from actors.steps.rounds.flowing.phases import FlowWorkPhase
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
@@ -278,7 +279,7 @@ def test_a_home_that_blames_its_neighbours_for_nans_is_out_itself():
 def test_a_conviction_does_not_begin_the_round_again():
     world = Homes(consensus=ConsensusConfig(check_share=0.5), liar="c0")
     world.perform(world.home, effects.Cheat("flip"))
-    world.until(lambda: world.leader.core.context.evidence or world.leader.core.context.decision.convicted)
+    world.until(lambda: world.leader.core.context.checks.evidence or world.leader.core.context.decision.convicted)
     opening = world.leader.core.context.plan.flow.opening
     world.run(1.0)
     assert world.leader.core.context.decision.convicted == (world.home.peer,)

@@ -59,7 +59,7 @@ def test_a_death_and_a_join_cost_few_links_and_few_reports() -> None:
     world = large_world((24, 24), num_microbatches=96, max_links=32)
     world._meddle = meddle
     for node in world.up():
-        node.core.forwarder.intercept = lambda send: told.update([type(send.message).__name__]) or [send]
+        node.core.context.mesh.intercept = lambda send: told.update([type(send.message).__name__]) or [send]
     world.lose(without_vote(world)[:1])
     world.arrive("new")
     world.peers.review()
@@ -71,7 +71,7 @@ def test_a_death_and_a_join_cost_few_links_and_few_reports() -> None:
 def test_a_member_gets_its_own_rows_and_its_own_part_of_the_average() -> None:
     world, orders = large_world(), []
     for node in world.voters():
-        node.core.forwarder.intercept = lambda send: orders.append(send) or [send]
+        node.core.context.mesh.intercept = lambda send: orders.append(send) or [send]
     world.until(lambda: 2 in world.decided, "two more commits")
     plans = [send for send in orders if isinstance(send.message, Plan)]
     averages = [send for send in orders if isinstance(send.message, StartAveraging)]
@@ -103,13 +103,17 @@ def test_a_forwarder_can_neither_change_nor_repeat_what_it_passes_on() -> None:
         if isinstance(message := getattr(effect, "message", None), Spread) and message.common and not message.high
     )
     world.run(0.5)
-    victim, forwarder, registry = world.nodes[send.to], world.named(name).peer, world.up()[0].core.forwarder._registry
+    victim, forwarder, registry = (
+        world.nodes[send.to],
+        world.named(name).peer,
+        world.up()[0].core.context.mesh.forwarder._registry,
+    )
     for content in (Abort("it is over"), Heartbeat(99, 0, 0, wants_reports=True)):
         forged = replace(send.message, serial=(9, 0, 1), common=(registry.encode(content),))
         assert victim.core.handle(world.now, events.Received(forwarder, forged)) == []
     assert victim.core.context.ignored["an envelope that its author has not signed"] == 2
-    victim.core.forwarder.spread(forwarder, send.message)
-    assert not victim.core.context.unwrapped
+    victim.core.context.mesh.forwarder.spread(forwarder, send.message)
+    assert not victim.core.context.mesh.forwarder.unwrapped
 
 
 @pytest.mark.slow
@@ -124,12 +128,12 @@ def test_a_stop_writes_a_checkpoint_and_ends_all_members(asked: int) -> None:
 
 def test_a_copy_without_a_member_s_part_does_not_take_the_place_of_the_whole() -> None:
     world = large_world()
-    victim, author = without_vote(world)[0], world.voters()[0].core.forwarder
+    victim, author = without_vote(world)[0], world.voters()[0].core.context.mesh.forwarder
     common, own = (author._encoded(Heartbeat(99, 0, number, wants_reports=False)) for number in (1, 2))
     signed = author._envelopes.spread([common], [(tag_of(victim.peer), own)])
     for envelope in (signed.for_peer("nobody"), signed.for_peer(victim.peer)):
-        victim.core.forwarder.spread(without_vote(world)[1].peer, envelope)
-    assert [message.number for _, message in victim.core.context.unwrapped] == [1, 2]
+        victim.core.context.mesh.forwarder.spread(without_vote(world)[1].peer, envelope)
+    assert [message.number for _, message in victim.core.context.mesh.forwarder.unwrapped] == [1, 2]
 
 
 @pytest.mark.slow

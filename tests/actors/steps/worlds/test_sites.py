@@ -48,7 +48,7 @@ class Sites(Homes):
 
     def parts(self):
         """Return what the leader has ordered for the first stage."""
-        return self.leader.core._leader._kinds.flowing.memory.led.averages[0]
+        return self.leader.core._leader.kinds.all[-1].memory.led.averages[0]
 
 
 def is_sum(send):
@@ -116,7 +116,7 @@ def test_an_owner_is_blamed_for_its_sums_and_not_the_holder_that_passes_them_on(
 def test_a_ban_on_adding_that_is_only_a_guess_expires():
     world = Sites()
     world.choose_an_owner()
-    world.leader.core._leader._kinds.flowing.memory.standings.adding_nothing[world.home.peer] = 1
+    world.leader.core._leader.kinds.all[-1].memory.standings.adding_nothing[world.home.peer] = 1
     adds = []
     for _ in range(3):
         world.until(lambda: world.is_averaging)
@@ -162,7 +162,7 @@ def test_an_average_does_not_wait_for_a_home_whose_downlink_is_thin():
 def test_one_slow_home_lowers_no_rate_of_the_lab_and_one_that_claims_next_to_nothing_stands_by():
     world = timed([home(20)] * 5, 1000, 1000, rounds=1)
     context = world.leader.core.context
-    memory = world.leader.core._leader._kinds.flowing.memory
+    memory = world.leader.core._leader.kinds.all[-1].memory
     rates = memory.site_rates.of("site-lab", 0, 0.0)
     before = [rate.believed for rate in rates]
     clean_s = world.profiles[-1].average_s

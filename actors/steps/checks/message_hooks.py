@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
-from actors.steps.checks.messages import CheckRequest, Recorded, RecordMissing, RecordRequest
+from actors.steps.checks.messages import (
+    Accusation,
+    CheckRequest,
+    CheckResult,
+    Dispute,
+    InputsDisputed,
+    PartAccusation,
+    Recorded,
+    RecordMissing,
+    RecordRequest,
+)
 from actors.steps.checks.verdict import is_signed
+from actors.steps.consensus.membership_messages import GrantPardon
 from actors.steps.core.step_state import StepContext
+from actors.steps.schema.message import Message
+from actors.steps.sender_rules import Rule
 
 SEED_BYTES = 16
-
-
-def check_error(context: StepContext, sender: str, message: object) -> str:
-    """Return why no message of a check is expected; empty if one may be."""
-    return "" if context.setup.consensus.check_share else "this run does not check work"
 
 
 def order_error(
@@ -21,8 +29,6 @@ def order_error(
     order = message.order
     me = context.me.peer_id
     stages = context.setup.stages
-    if wrong := check_error(context, sender, message):
-        return wrong
     exists = (
         0 <= order.index < context.setup.most_microbatches and 0 <= order.stage < len(order.route.replicas) == stages
     )
@@ -43,3 +49,17 @@ def order_error(
     if not fits:
         return "the check does not concern these two participants"
     return "" if is_signed(context.proofs, order.witness, order) else "the witness has not signed it"
+
+
+RULES: dict[type[Message], Rule | None] = {
+    CheckRequest: order_error,
+    RecordRequest: order_error,
+    Recorded: order_error,
+    RecordMissing: order_error,
+    CheckResult: None,
+    PartAccusation: None,
+    InputsDisputed: None,
+    Accusation: None,
+    Dispute: None,
+    GrantPardon: None,
+}

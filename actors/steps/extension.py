@@ -1,0 +1,53 @@
+"""How an extension attaches to the step protocol.
+
+An extension is a folder of `actors/steps/`, which the core finds by two files and never imports:
+
+- `message_hooks.py` has `RULES`, the sender rule of each of its messages. Every participant imports it, so that all of
+  them can decode the same messages.
+- `step_hooks.py` has `extend(context)`, which returns an `Extension`, or None if the run does not use it. It may
+  replace the context's policies (`core/policies.py`), which no part has read at that time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from actors.steps.consensus.proof import Signatures
+from actors.steps.core.part import Part
+from actors.steps.core.step_state import StepContext
+from actors.steps.leadership.leader import Leader
+from actors.steps.leadership.leader_election import LeaderElection
+from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.shared.kind import RoundKind
+from actors.steps.rounds.stage_worker import StageWorker
+from sharding.extensions import Hook
+
+
+@dataclass(frozen=True)
+class CoreParts:
+    """What the parts of an extension may call."""
+
+    worker: StageWorker
+    averaging: ReplicaRound
+    leader: Leader
+    election: LeaderElection
+    signatures: Signatures
+
+
+@dataclass(frozen=True)
+class Extension:
+    """What an extension adds to one participant."""
+
+    parts: Callable[[CoreParts], tuple[Part, ...]]
+    """Builds the parts that handle its messages and timers. They see every hook, like those of the core."""
+    round_kinds: tuple[RoundKind, ...] = ()
+    """Each takes the place of exact rounds in the steps to which it applies."""
+
+
+_EXTENDERS: Hook[Callable[[StepContext], Extension | None]] = Hook("actors.steps", "step_hooks", "extend")
+
+
+def extensions_of(context: StepContext) -> list[Extension]:
+    """Build the extensions that a run uses. Call it once, before any part is built."""
+    return [extension for extend in _EXTENDERS.all() if (extension := extend(context)) is not None]

@@ -1,0 +1,9 @@
+"""Anybody may send envelopes: `Forwarder` checks the signature of their author."""
+
+from __future__ import annotations
+
+from actors.steps.forwarding.messages import Arrived, Relayed, Spread
+from actors.steps.schema.message import Message
+from actors.steps.sender_rules import Rule
+
+RULES: dict[type[Message], Rule | None] = {Relayed: None, Spread: None, Arrived: None}

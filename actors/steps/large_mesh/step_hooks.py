@@ -1,0 +1,135 @@
+"""Attaches large meshes to the step protocol. Any run can grow into one, so each watches the number of its members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from actors.steps.averaging import grid
+from actors.steps.consensus.proof import Signatures
+from actors.steps.core.effects import EVERYONE, Effect, Send
+from actors.steps.core.part import Part, on_message, on_timer
+from actors.steps.core.policies import MeshPolicy
+from actors.steps.core.step_state import StepContext
+from actors.steps.extension import CoreParts, Extension
+from actors.steps.forwarding.forwarder import Forwarder
+from actors.steps.forwarding.messages import Arrived, Relayed, Spread
+from actors.steps.routing.lanes import LaneChoice
+from actors.steps.routing.route_choice import RouteChoice
+from actors.steps.sender_rules import all_rules
+
+
+def extend(context: StepContext) -> Extension:
+    """Put the policy of large meshes into the context."""
+    mesh = context.mesh = LargeMesh(context)
+    return Extension(mesh.parts)
+
+
+class LargeMesh(MeshPolicy, Part):
+    """Keeps a member within `max_links`: orders take a tree, routes keep to lanes, and averages use a grid.
+
+    While the mesh is small it does what `MeshPolicy` does, and has no `Forwarder`.
+    """
+
+    def __init__(self, context: StepContext) -> None:
+        MeshPolicy.__init__(self)
+        Part.__init__(self, context)
+        self.contacts: dict[str, float] = {}
+        """Peer -> when its link has formed or brought a message of its own, if that was lately."""
+        self._started_at = context.now
+        self._signatures: Signatures | None = None
+        self._forwarder: Forwarder | None = None
+
+    def parts(self, core: CoreParts) -> tuple[Part, ...]:
+        """Return this one part."""
+        self._signatures = core.signatures
+        return (self,)
+
+    @property
+    def is_large(self) -> bool:
+        return len(self._context.view.members) > self._context.setup.max_links
+
+    # Links
+
+    def is_linked(self, peer: str) -> bool:
+        view = self._context.view
+        are_voters = view.has_vote(peer) and view.has_vote(self._context.me.peer_id)
+        return not self.is_large or are_voters or peer in self.contacts
+
+    def link_formed(self, peer: str) -> None:
+        if self.is_large:
+            self.contacts[peer] = self._context.now
+
+    def received(self, peer: str, message: object) -> None:
+        if self.is_large and type(message) not in (Relayed, Spread):
+            self.contacts[peer] = self._context.now
+
+    # Routes and averages
+
+    @property
+    def route_choice(self) -> Callable[..., RouteChoice]:
+        if not self.is_large:
+            return RouteChoice
+        return partial(LaneChoice, microbatches=self._context.setup.num_microbatches)
+
+    def tree_weights(self, rates: Sequence[float]) -> tuple[int, ...] | None:
+        if grid.grid_of(self._context, len(rates)) is None:
+            return None
+        return grid.grid_weights(rates)
+
+    def seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], grid.Grid | None]:
+        return grid.seated(self._context, group, weights)
+
+    # Envelopes
+
+    @property
+    def forwarder(self) -> Forwarder:
+        """It is built for the first envelope, which may come before the decision that makes the mesh large."""
+        if self._forwarder is None:
+            assert self._signatures is not None
+            self._forwarder = Forwarder(self._context, self._signatures, all_rules(), self.contacts, self._started_at)
+        return self._forwarder
+
+    def wrap(self, effects: list[Effect]) -> list[Effect]:
+        if self._forwarder is None and not self.is_large and not any(map(_is_for_everyone, effects)):
+            return effects
+        return self.forwarder.wrap(effects)
+
+    def next_unwrapped(self) -> tuple[str, object] | None:
+        if self._forwarder is None or not self._forwarder.unwrapped:
+            return None
+        return self._forwarder.unwrapped.popleft()
+
+    @on_message(Spread, Relayed, Arrived)
+    def envelope(self, peer: str, message: Spread | Relayed | Arrived) -> None:
+        """An envelope has come, or the confirmation of some."""
+        match message:
+            case Spread():
+                self.forwarder.spread(peer, message)
+            case Relayed():
+                self.forwarder.relayed(peer, message)
+            case Arrived():
+                self.forwarder.arrived(peer, message)
+
+    @on_timer("forward")
+    def review(self, timer: str, text: str) -> None:
+        """Envelopes may have been lost."""
+        self.forwarder.review()
+
+    def slot_begun(self) -> None:
+        if self._forwarder is not None:
+            self._forwarder.slot_begun()
+
+    def peer_lost(self, peer: str) -> None:
+        self.contacts.pop(peer, None)
+        if self._forwarder is not None:
+            self._forwarder.peer_lost(peer)
+
+    def peer_forgotten(self, peer: str) -> None:
+        if self._forwarder is not None:
+            self._forwarder.peer_forgotten(peer)
+
+
+def _is_for_everyone(effect: Effect) -> bool:
+    """The mesh may have been large for only a part of an event."""
+    return type(effect) is Send and effect.to == EVERYONE

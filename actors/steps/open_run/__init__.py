@@ -1,0 +1,1 @@
+"""What a run needs if strangers contribute: bounds on their claims, a judge of faults, and flowing rounds."""

@@ -1,0 +1,29 @@
+"""Who may send the messages of an open run. A run without their parts ignores them before it asks these rules."""
+
+from __future__ import annotations
+
+from actors.steps.core.founders import is_contributor
+from actors.steps.core.step_state import StepContext
+from actors.steps.open_run import messages
+from actors.steps.schema.message import Message
+from actors.steps.sender_rules import Rule, indices_error
+
+
+def _from_founder(context: StepContext, sender: str, message: object) -> str:
+    return "only founders say that" if is_contributor(context, sender) else ""
+
+
+def _pass_log(context: StepContext, sender: str, message: messages.PassLog) -> str:
+    return indices_error(context, (*message.forwards, *message.counted))
+
+
+RULES: dict[type[Message], Rule | None] = {
+    messages.LeftOut: None,
+    messages.PassLog: _pass_log,
+    messages.SlicesLate: None,
+    messages.TermsRequest: _from_founder,
+    messages.SumTerm: None,
+    messages.SumsRefused: _from_founder,
+    messages.CodecSumsRequest: None,
+    messages.CodecSums: _from_founder,
+}

@@ -1,0 +1,15 @@
+"""Attaches open runs to the step protocol."""
+
+from __future__ import annotations
+
+from actors.steps.core.step_state import StepContext
+from actors.steps.extension import Extension
+
+
+def extend(context: StepContext) -> Extension | None:
+    """A run is open if it reserves stages for its founders. Any other run imports nothing further from this folder."""
+    if not context.setup.layout.reserved_stages:
+        return None
+    from actors.steps.open_run.trust import open_run
+
+    return open_run(context)

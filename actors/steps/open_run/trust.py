@@ -1,0 +1,144 @@
+"""Answers the core's questions about trust with the judge and the bounds on claims, and builds an open run's parts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from actors.run_events.flow import WorkLeftOut
+from actors.steps.claims import losses, speeds, validations
+from actors.steps.claims import reports as figures
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_message
+from actors.steps.core.step_state import MAX_REASON, StepContext
+from actors.steps.extension import Extension
+from actors.steps.faults import judge
+from actors.steps.faults.reachability import Reachability
+from actors.steps.open_run.messages import LeftOut
+from actors.steps.open_run.state import OpenRunState
+from actors.steps.rounds.flowing.kind import FlowingRounds, FlowReports
+
+MAX_DETAIL = 100
+"""Characters of a broken sender rule that a member's owner is told."""
+
+
+def open_run(context: StepContext) -> Extension:
+    """Put an open run's policy into the context, and return its parts and its kind of round."""
+    trust = context.trust = OpenRunTrust(context)
+    if not context.setup.has_flowing_rounds:
+        return Extension(lambda core: (trust,))
+    flowing = FlowingRounds(context)
+    return Extension(
+        lambda core: (trust, flowing.memory, FlowReports(context, flowing.memory, core.leader)), (flowing,)
+    )
+
+
+class OpenRunTrust(OpenRunState, Part):
+    """Believes founders, and contributors only as far as founders' measurements or other witnesses bear them out."""
+
+    def __init__(self, context: StepContext) -> None:
+        OpenRunState.__init__(self)
+        Part.__init__(self, context)
+        flows = context.setup.has_flowing_rounds
+        self.waits_for_silent_leader = not flows  # a flowing round can do without any member
+        self.averages_outlast_orders = flows
+        self.weighs_site_links = flows
+
+    # Hooks and messages
+
+    def decided(self, change: DecisionChange) -> None:
+        """Let old statements expire."""
+        if change.next_step or change.rolled_back:
+            self.statements.end_round()
+
+    def peer_forgotten(self, peer: str) -> None:
+        """It is measured anew if it returns."""
+        self.claims.forget(peer)
+
+    def claim_refused(self, peer: str, message: object, wrong: str) -> None:
+        """No honest member breaks a sender rule."""
+        if self._context.view.member(peer) is not None:
+            self.enter_fault(peer, Fault.FALSE_CLAIM, wrong[:MAX_DETAIL])
+
+    @on_message(LeftOut)
+    def left_out(self, peer: str, message: LeftOut) -> None:
+        """Tell this machine's user what the leader has decided."""
+        context = self._context
+        if context.view.has_vote(peer):
+            context.notify(WorkLeftOut(message.step, context.me.name, message.reason[:MAX_REASON]))
+        else:
+            context.ignore("a notice from a participant that does not lead")
+
+    # What members say about each other
+
+    def is_heard(self, peer: str) -> bool:
+        return judge.is_heard(self._context, peer)
+
+    def is_corroborated(self, witness: str) -> bool:
+        return judge.is_corroborated(self._context, [witness])
+
+    def hear(self, witness: str, subject: str, fault: Fault, *, has_cost: bool = True) -> bool:
+        return judge.hear(self._context, witness, subject, fault, has_cost=has_cost)
+
+    def enter_fault(self, peer: str, fault: Fault, detail: str = "") -> None:
+        judge.enter_fault(self._context, peer, fault, detail)
+
+    def link_policy(self) -> Reachability:
+        return Reachability(self._context)
+
+    # What members say about their speed
+
+    def believed_speeds(self, claims: Mapping[str, float]) -> dict[str, float]:
+        return speeds.learn_speeds(self._context, claims)
+
+    def speed_told(self, peer: str, tokens_per_s: float) -> None:
+        speeds.note_told_speed(self._context, peer, tokens_per_s)
+
+    def microbatch_returned(self, replicas: Route, released_at: float) -> None:
+        speeds.note_trip(self._context, replicas, released_at)
+
+    # What members say about their results
+
+    @property
+    def wants_own_losses(self) -> bool:
+        return losses.tells_own_losses(self._context)
+
+    def loss_sums(self, order: StartAveraging, counted: Mapping[int, float]) -> tuple[float, ...]:
+        return losses.loss_sums(self._context, order, counted)
+
+    def validation_policy(self, origins: Sequence[str], stages: Sequence[Sequence[str]]) -> validations.Validations:
+        return validations.Validations(self._context, origins, stages)
+
+    def announced_losses(self, reports: Mapping[str, MemberReport], step: int) -> tuple[float, ...]:
+        return validations.announced_losses(self._context, reports)
+
+    def believed_plans(self, reports: Mapping[str, MemberReport]) -> Mapping[str, MemberReport]:
+        """One contributor's word gives no validation losses."""
+        if not self._context.decision.contributors:
+            return reports
+        validated = validations.announced_losses(self._context, reports)
+        return {
+            peer: replace(report, routes=replace(report.routes, validated=validated))
+            for peer, report in reports.items()
+        }
+
+    def believed_report(self, peer: str, report: ReadyToCommit) -> ReadyToCommit:
+        return figures.with_possible_rates(self._context, peer, report)
+
+    # What a commit records
+
+    def recorded_losses(
+        self, order: StartAveraging, reports: Mapping[str, ReadyToCommit], told: Sequence[float]
+    ) -> Sequence[float]:
+        return losses.bounded_losses(self._context, order, reports, told)
+
+    def recorded_reports(self, order: StartAveraging, reports: Mapping[str, ReadyToCommit]) -> dict[str, ReadyToCommit]:
+        return figures.bounded_reports(self._context, order, reports)
+
+    def with_faults(self, record: CommitRecord) -> CommitRecord:
+        return judge.with_faults(self._context, record)
