@@ -15,8 +15,7 @@ import numpy.typing as npt
 
 from actors.interface.counted_tokens import loss_scale, split_labels
 from actors.interface.spec import ParticipantSpec
-from actors.steps.checks.records import tensors_digest
-from actors.steps.core.arrays import PROJECTIONS
+from actors.steps.core.arrays import PROJECTIONS, tensors_digest
 from actors.steps.core.effects import Recompute
 from actors.steps.core.events import Recomputed
 from actors.steps.core.shard_jobs import Purpose, answers_tokens

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from actors.interface.status import ContributorStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
-from actors.steps.core.useful_uplink import MBIT
+from actors.steps.open_run.flowing.useful_uplink import MBIT
 from orchestrator.config.run_config import RunConfig
 from orchestrator.open_run.admission.door import Admitted, Applicant, Door
 from orchestrator.open_run.admission.seating import Seating

@@ -7,16 +7,15 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from actors.steps.averaging import clipping
 from actors.steps.averaging.messages import PartSize
-from actors.steps.checks import verdict
-from actors.steps.core import effects
+from actors.steps.core import effects, verdict
 from actors.steps.core.shard_jobs import Purpose
+from actors.steps.open_run.flowing import clipping
+from actors.steps.open_run.flowing.ledger import RoundLedger
+from actors.steps.open_run.flowing.part_rules import FlowPartRules
+from actors.steps.open_run.flowing.phases import FlowWorkPhase
+from actors.steps.open_run.flowing.trace import trace_of
 from actors.steps.open_run.messages import PassLog
-from actors.steps.rounds.flowing.ledger import RoundLedger
-from actors.steps.rounds.flowing.part_rules import FlowPartRules
-from actors.steps.rounds.flowing.phases import FlowWorkPhase
-from actors.steps.rounds.flowing.trace import trace_of
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from sharding.plan.steering import Change

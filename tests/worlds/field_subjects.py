@@ -25,7 +25,7 @@ from actors.steps.consensus.evidence import PartFinding, SignedAnswer, TwinFindi
 from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.planned_route import PlannedRoute, RouteTable
 from actors.steps.durability import messages as durability
-from actors.steps.forwarding import messages as forwarding
+from actors.steps.large_mesh import messages as forwarding
 from actors.steps.open_run import messages as open_run
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.schema.message import Message

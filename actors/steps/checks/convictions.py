@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from actors.run_events.checks import MemberConvicted, MemberPardoned
 from actors.steps.checks.messages import Accusation
-from actors.steps.checks.verdict import grounds, proves
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import GrantPardon
 from actors.steps.consensus.pardon import Pardon
@@ -12,6 +11,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.pardon_rules import is_valid
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import grounds, proves
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
 

@@ -13,9 +13,9 @@ from actors.steps.checks.messages import (
     RecordMissing,
     RecordRequest,
 )
-from actors.steps.checks.verdict import is_signed
 from actors.steps.consensus.membership_messages import GrantPardon
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import is_signed
 from actors.steps.schema.message import Message
 from actors.steps.sender_rules import Rule
 

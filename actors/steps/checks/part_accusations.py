@@ -15,11 +15,11 @@ from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.checks.convictions import Convictions
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.messages import InputsDisputed, PartAccusation
-from actors.steps.checks.verdict import accusers_needed, is_signed, proves, signed
 from actors.steps.consensus.evidence import Evidence, PartFinding
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import accusers_needed, is_signed, proves, signed
 
 # In a row, after which a replica is accused. Local steps are clipped, so their parts have no spikes.
 REFUTATIONS = 3

@@ -7,18 +7,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-import numpy as np
-from blake3 import blake3
-
 from actors.steps.checks.messages import CheckOrder, Recorded, RecordMissing, RecordRequest
-from actors.steps.checks.verdict import is_signed, signed
 from actors.steps.consensus.evidence import SignedAnswer
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.core.arrays import tensors_digest
 from actors.steps.core.effects import ReadTokens
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import is_signed, signed
 from actors.steps.pipeline.messages import Backward, Forward
 
 # Of the microbatches that are done here. With fewer, more checks find nothing to compare; more take memory.
@@ -28,14 +26,6 @@ MIN_RECORDS = 4
 
 MAX_WAITING = 16
 """Twins that wait for a gradient, or for token ids."""
-
-
-def tensors_digest(tensors: Tensors) -> bytes:
-    """Return the hash of the tensors of a message, whose shapes and types are known."""
-    hasher = blake3(bytes([len(tensors)]))
-    for array in tensors:
-        hasher.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
-    return hasher.digest()
 
 
 def copied(tensors: Tensors) -> Tensors:

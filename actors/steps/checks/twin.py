@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 
 from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult, Recorded, RecordMissing, RecordRequest
-from actors.steps.checks.records import copied, tensors_digest
-from actors.steps.checks.verdict import differs, distance, is_signed, signed
+from actors.steps.checks.records import copied
 from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
+from actors.steps.core.arrays import tensors_digest
 from actors.steps.core.effects import ReadTokens, Recompute
 from actors.steps.core.events import Recomputed
 from actors.steps.core.founders import HOLDER_TIMEOUTS, is_kept_free
@@ -18,6 +18,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import differs, distance, is_signed, signed
 from actors.steps.schema.digest import digest
 
 # Checks of one witness at a time, and bytes of the tensors of all. Further ones are declined.

@@ -21,7 +21,15 @@ from actors.steps.checks.message_hooks import SEED_BYTES
 from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult
 from actors.steps.checks.part_accusations import PartAccusations
 from actors.steps.checks.records import Record, Records
-from actors.steps.checks.verdict import (
+from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.core.events import Computed
+from actors.steps.core.founders import HOLDER_TIMEOUTS, holders_of, is_kept_free
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_message, on_timer
+from actors.steps.core.shard_jobs import JobKind, Payload, Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import (
     accusers_needed,
     difference,
     differs,
@@ -31,15 +39,7 @@ from actors.steps.checks.verdict import (
     proves,
     signed,
 )
-from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
-from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
-from actors.steps.core.events import Computed
-from actors.steps.core.founders import HOLDER_TIMEOUTS, holders_of, is_kept_free
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.shard_jobs import JobKind, Payload, Purpose
-from actors.steps.core.step_state import StepContext
-from actors.steps.faults.judge import is_corroborated
+from actors.steps.open_run.judge import is_corroborated
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.pass_watch import PassWatch
 from actors.steps.rounds.choice import RoundKinds

@@ -1,4 +1,4 @@
-"""Signed statements by which a decision convicts a member of wrong work. `actors.steps.checks.verdict` judges them."""
+"""Signed statements by which a decision convicts a member of wrong work. `actors.steps.core.verdict` judges them."""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -117,3 +117,11 @@ def average_digest(hashes: Iterable[bytes]) -> str:
 def same_squares(one: float, other: float, tolerance: float = 1e-6) -> bool:
     """Whether two sums of squares are equal, up to the order in which different processors add them."""
     return repr(one) == repr(other) or math.isclose(one, other, rel_tol=tolerance)
+
+
+def tensors_digest(tensors: Sequence[npt.NDArray[Any]]) -> bytes:
+    """Return the hash of the tensors of a message, whose shapes and types are known."""
+    hasher = blake3(bytes([len(tensors)]))
+    for array in tensors:
+        hasher.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    return hasher.digest()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.steps.forwarding.messages import Arrived, Relayed, Spread
+from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
 from actors.steps.schema.message import Message
 from actors.steps.sender_rules import Rule
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from actors.run_events.leadership import ProposalRefused
-from actors.steps.checks.verdict import convictions_error
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Endorsed, Prepare, Promise
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import ProvenDecision, Vote
@@ -16,6 +15,7 @@ from actors.steps.core.part import Part, on_message
 from actors.steps.core.stage_assignment import assignments_error, groups_error, tickets_error
 from actors.steps.core.steering_rules import changes_error
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import convictions_error
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.leadership.signed_proposals import newest, removals_error, see
 from actors.steps.member.proposal_check import ProposalCheck

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from actors.steps.core.claim_memory import ClaimMemory
 from actors.steps.core.policies import TrustPolicy
-from actors.steps.core.statements import Statements
 from actors.steps.core.step_state import StepContext
+from actors.steps.open_run.claim_memory import ClaimMemory
+from actors.steps.open_run.statements import Statements
 
 
 class OpenRunState(TrustPolicy):

@@ -6,8 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from actors.run_events.flow import WorkLeftOut
-from actors.steps.claims import losses, speeds, validations
-from actors.steps.claims import reports as figures
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
@@ -17,11 +15,13 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.step_state import MAX_REASON, StepContext
 from actors.steps.extension import Extension
-from actors.steps.faults import judge
-from actors.steps.faults.reachability import Reachability
+from actors.steps.open_run import judge
+from actors.steps.open_run.claims import losses, speeds, validations
+from actors.steps.open_run.claims import reports as figures
+from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.messages import LeftOut
+from actors.steps.open_run.reachability import Reachability
 from actors.steps.open_run.state import OpenRunState
-from actors.steps.rounds.flowing.kind import FlowingRounds, FlowReports
 
 MAX_DETAIL = 100
 """Characters of a broken sender rule that a member's owner is told."""

@@ -46,7 +46,7 @@ class Message:
     members_only: ClassVar[bool] = False
     """Whether it is ignored if its sender is no member of the committed view."""
     is_direct: ClassVar[bool] = False
-    """Whether it takes a link to its receiver in a large mesh, too; see `forwarding/`. Tensors always do."""
+    """Whether it takes a link to its receiver in a large mesh, too; see `large_mesh/`. Tensors always do."""
 
 
 class AskingMessage(Message):

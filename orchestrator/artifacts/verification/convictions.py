@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from actors.steps.checks.verdict import convictions_error, grounds
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.consensus.timeline import step_of
+from actors.steps.core.verdict import convictions_error, grounds
 
 
 @dataclass(frozen=True)

@@ -11,10 +11,10 @@ from actors.interface.fault_schedule import Lie
 from actors.shards.operations import combine
 from actors.shards.recompute import recompute
 from actors.shards.shard import Shard
-from actors.steps.checks.records import tensors_digest
-from actors.steps.checks.verdict import TOLERANCE, distance
 from actors.steps.core import effects
+from actors.steps.core.arrays import tensors_digest
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.core.verdict import TOLERANCE, distance
 from benchmarks.cheating.checked_run import EXACT, SourceCode, spec_of
 from benchmarks.cheating.plain_run import new_shard
 from sharding.config import DENSE, AveragingConfig, CodecConfig

@@ -20,11 +20,11 @@ from actors.steps.core.shard_jobs import Tensors
 from actors.steps.dispatcher import ORDER, Dispatcher, in_order, with_helpers
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 from actors.steps.large_mesh.step_hooks import LargeMesh
+from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
+from actors.steps.open_run.flowing.memory import FlowMemory
 from actors.steps.open_run.trust import OpenRunTrust
 from actors.steps.pipeline.messages import Backward
 from actors.steps.rounds.choice import RoundKinds
-from actors.steps.rounds.flowing.kind import FlowingRounds, FlowReports
-from actors.steps.rounds.flowing.memory import FlowMemory
 from actors.steps.rounds.stage_worker import StageWorker
 from tests.actors.steps.support.builders import Desk, decision_of, voters
 from tests.actors.steps.support.parts import context

@@ -11,13 +11,13 @@ import numpy as np
 
 from actors.faults.lies import Liar
 from actors.steps.checks.messages import CheckOrder
-from actors.steps.checks.verdict import signed
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.evidence import PartFinding, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.effects import Effect, Send
 from actors.steps.core.shard_jobs import Payload
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import signed
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.schema.message import Channel, Message
 from tests.worlds.faulty.bugs import TENSORS, Bug, Mode

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from actors.steps.core import effects, events
-from actors.steps.forwarding.messages import Relayed, Spread
+from actors.steps.large_mesh.messages import Relayed, Spread
 from orchestrator.testing.network import Quality
 from tests.worlds.aimed import seeds as aimed
 from tests.worlds.elastic import seeds as elastic

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.averaging.grid import Grid, flowing_grid_of, seated
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.core.arrays import chunk_size
 from actors.steps.core.step_state import StepContext
+from actors.steps.large_mesh.grid import Grid, flowing_grid_of, seated
 
 Vector = npt.NDArray[np.float64]
 Weighted = tuple[Vector, int]

@@ -8,7 +8,6 @@ from typing import Any
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks import messages as checks
-from actors.steps.checks.verdict import differs
 from actors.steps.consensus import leader_messages as orders
 from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as paxos
@@ -17,6 +16,7 @@ from actors.steps.consensus.planned_route import ORIGIN
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.verdict import differs
 from actors.steps.durability import messages as saving
 from actors.steps.open_run import messages as open_run
 from actors.steps.open_run.messages import SlicesLate

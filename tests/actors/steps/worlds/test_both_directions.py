@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from actors.interface.status import ContributorStatus, MeshStatus, RunPhase
-from actors.steps.core.useful_uplink import MBIT
-from actors.steps.rounds.flowing.memory import FlowMemory
+from actors.steps.open_run.flowing.memory import FlowMemory
+from actors.steps.open_run.flowing.useful_uplink import MBIT
 from benchmarks.open.world import OpenRunWorld
 from orchestrator.telemetry.profile.round_bottleneck import round_bottleneck
 from tests.actors.steps.worlds.small_runs import home, small_run

@@ -14,10 +14,10 @@ from actors.run_events.checks import PartRefused
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.messages import Accusation, CheckRequest, CheckResult, Recorded, RecordRequest
-from actors.steps.checks.verdict import signed
 from actors.steps.checks.witness import Witness
 from actors.steps.core.effects import Send
 from actors.steps.core.setup import ConsensusConfig
+from actors.steps.core.verdict import signed
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.rounds.stage_worker import StageWorker
 from sharding.config import AveragingConfig

@@ -13,7 +13,7 @@ from actors.steps.consensus.contributors import MachineName
 from actors.steps.core import effects
 from actors.steps.core.arrays import digest
 from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.useful_uplink import MBIT
+from actors.steps.open_run.flowing.useful_uplink import MBIT
 from actors.steps.open_run.messages import SumTerm
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds import replica_round

@@ -11,9 +11,9 @@ from actors.steps.consensus.round_trace import Timing
 from actors.steps.core import effects, events
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
+from actors.steps.open_run.flowing.phases import FlowWorkPhase
 from actors.steps.open_run.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived
-from actors.steps.rounds.flowing.phases import FlowWorkPhase
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
 from tests.effort import some_seeds
@@ -301,7 +301,7 @@ def test_a_stop_commits_the_steps_under_way():
 
 @pytest.mark.slow
 def test_a_large_stage_averages_on_a_grid_without_a_silent_home(monkeypatch):
-    monkeypatch.setattr("actors.steps.averaging.grid.MOST_FLOWING_PARTS", 4)
+    monkeypatch.setattr("actors.steps.large_mesh.grid.MOST_FLOWING_PARTS", 4)
     world = Homes(contributors=9, max_links=12, few=0)
     world.change = lambda send: None if isinstance(send.message, GradientSlice) else send
     assert workers(world.next_round()) == workers(world.clean) - {"c0"}
