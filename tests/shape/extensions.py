@@ -5,6 +5,7 @@ from collections.abc import Iterable
 EXTENSIONS = (
     "actors.club",
     "actors.inference",
+    "actors.steps.open_run",
     "orchestrator.club",
     "orchestrator.inference",
     "orchestrator.open_run",

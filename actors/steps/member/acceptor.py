@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from actors.run_events.leadership import ProposalRefused
+from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Endorsed, Prepare, Promise
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import ProvenDecision, Vote
@@ -26,8 +28,8 @@ class PaxosAcceptor(Part):
     """This member's vote: promises to follow a leader, and accepts or refuses what that leader proposes.
 
     The dispatcher gives it `Prepare` and `Accept` messages of the present slot. Beyond the rules of Paxos, it checks a
-    proposal against the last decision: rollbacks, assignments, tickets and removals. A forbidden
-    proposal gets no answer, and the user is told why, once.
+    proposal against the last decision (`_PROPOSAL_RULES`). A forbidden proposal gets no answer, and the user is told
+    why, once.
 
     Promises and votes are kept in `context.paxos`. `StepProtocol.handle` saves them before the answer is sent, so a
     voter keeps its word after a restart.
@@ -123,24 +125,60 @@ class PaxosAcceptor(Part):
             self._context.send(peer, answer)
 
     def _forbids(self, peer: str, message: Accept) -> str:
-        """Why this member does not accept a proposal."""
+        """Return why this member does not accept a proposal; empty if it does."""
         context = self._context
-        known = self._context.decision
         decision = message.decision
         if message.endorsement is not None:
             endorsed = ProvenDecision(decision, message.endorsement)
             if not context.proofs.proves(context.view, endorsed, Vote.ENDORSE):
                 return "no quorum has endorsed it"
-        longest = context.setup.rounds.length(max(0, known.step))
-        wrong = rollback_error(known.rollbacks, known.step, decision.rollbacks, decision.step, longest)
-        wrong = wrong or assignments_error(context.setup, known.assignments, decision.assignments)
-        wrong = wrong or tickets_error(known.tickets, decision.tickets) or groups_error(context.setup, known, decision)
-        members = [member.peer_id for member in decision.members]
-        wrong = wrong or removals_error(context, known.liars_removed, decision.liars_removed, members)
-        wrong = wrong or convictions_error(context.proofs, known, decision)
-        wrong = wrong or pardons_error(context, decision) or changes_error(context, decision)
-        if not wrong and peer in context.checks.evidence:  # its successor repeats what may have been decided
+        for rule in _PROPOSAL_RULES:
+            if wrong := rule(context, decision):
+                return wrong
+        # Refusing even an honest proposal loses nothing: the next leader repeats what may have been decided.
+        if peer in context.checks.evidence:
             return "the work of its leader is proven wrong"
-        if wrong or message.endorsement is not None:
-            return wrong
+        # The other checks depend on what this voter happens to know. An endorsement shows that a quorum has made them.
+        if message.endorsement is not None:
+            return ""
         return self._check.error(peer, decision, message.averages)
+
+
+def _rollbacks(context: StepContext, proposed: Decision) -> str:
+    known = context.decision
+    longest = context.setup.rounds.length(max(0, known.step))
+    return rollback_error(known.rollbacks, known.step, proposed.rollbacks, proposed.step, longest)
+
+
+def _assignments(context: StepContext, proposed: Decision) -> str:
+    return assignments_error(context.setup, context.decision.assignments, proposed.assignments)
+
+
+def _tickets(context: StepContext, proposed: Decision) -> str:
+    return tickets_error(context.decision.tickets, proposed.tickets)
+
+
+def _groups(context: StepContext, proposed: Decision) -> str:
+    return groups_error(context.setup, context.decision, proposed)
+
+
+def _removals(context: StepContext, proposed: Decision) -> str:
+    members = [member.peer_id for member in proposed.members]
+    return removals_error(context, context.decision.liars_removed, proposed.liars_removed, members)
+
+
+def _convictions(context: StepContext, proposed: Decision) -> str:
+    return convictions_error(context.proofs, context.decision, proposed)
+
+
+_PROPOSAL_RULES: tuple[Callable[[StepContext, Decision], str], ...] = (
+    _rollbacks,  # else a leader could skip steps, or discard committed ones without a trace
+    _assignments,  # else one member could collect every stage, and so the whole model
+    _tickets,  # else one ticket could bring in many keys, each with a stage and a vote
+    _groups,  # else the machines of one site could together collect more than its share
+    _removals,  # else a leader could expel an honest voter as a liar, or bring a proven liar back
+    _convictions,  # else a leader could expel a member without evidence, or forget a conviction
+    pardons_error,  # else a leader could readmit a convicted member without the owner
+    changes_error,  # else a leader could change settings or skip samples without the owner
+)
+"""What every proposal must keep, also one that a quorum has endorsed. Each rule returns what is wrong, or nothing."""

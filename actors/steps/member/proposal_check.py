@@ -3,8 +3,9 @@ this voter knows."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
@@ -44,11 +45,19 @@ class ProposalCheck:
 
     def error(self, leader: str, decision: Decision, averages: Mapping[str, SignedSum] | None = None) -> str:
         """Return what is wrong with a proposal; empty if nothing is. `averages`: as in `Accept`."""
-        wrong = self._form_error(decision) or manifests_error(self._context.decision, decision)
-        wrong = wrong or certificates_error(self._context, decision) or self._forgets(decision)
-        wrong = wrong or best_error(self._context, decision)
-        if wrong or not self._context.view.tolerated:
-            return wrong
+        context = self._context
+        rules: tuple[Callable[[Decision], str], ...] = (
+            self._form_error,  # else members could commit a step that nobody can apply, or end the run early
+            partial(manifests_error, context.decision),  # else a forged checkpoint could pass for a named one
+            partial(certificates_error, context),  # else a key could leave its group, and get a share of its own
+            self._forgets,  # else a resume would give everybody a further share of the model
+            partial(best_error, context),  # else a leader could name another best step, or stop the run early
+        )
+        for rule in rules:
+            if wrong := rule(decision):
+                return wrong
+        if not context.view.tolerated:  # the remaining checks find only lies
+            return ""
         if decision.rollbacks != self._context.decision.rollbacks:
             return self._rollback_error(leader, decision) or self._members_error(decision)
         if decision.record is not None:
