@@ -26,7 +26,6 @@ from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.leadership.quorum import Quorum
 from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.thin_messages import CARRIERS, ThinMessages
 from actors.steps.pipeline.messages import Forward
@@ -42,7 +41,6 @@ MAX_BYTES = 512 << 20
 
 ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
     (Leader, LeaderElection, "the election may let this participant lead the slot, which the leader has to know first"),
-    (Quorum, LeaderElection, "users hear that the quorum is lost before they hear of the election that follows"),
     (
         LocalSnapshots,
         StateFetcher,

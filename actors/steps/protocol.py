@@ -39,7 +39,7 @@ from actors.steps.member.copied_vote import CopiedVote
 from actors.steps.member.decision_log import DecisionLog
 from actors.steps.member.departure import Departure
 from actors.steps.member.details_transfer import DetailsTransfer, is_about_details
-from actors.steps.member.glitches import Glitches
+from actors.steps.member.glitches import FaultKeeper, Glitches
 from actors.steps.member.going_away import GoingAway
 from actors.steps.member.handover import Handover
 from actors.steps.member.interruption import Interruption
@@ -179,6 +179,7 @@ class StepProtocol:
             HoldingRecord(context),
             EmptyStages(context),
             Glitches(context, averaging, report, leader),
+            FaultKeeper(context, leader.may_return),
             SettingChanges(context, leader),
             *pauses,
             *(

@@ -27,6 +27,7 @@ from actors.steps.consensus.planned_route import PlannedRoute, RouteTable
 from actors.steps.durability import messages as durability
 from actors.steps.large_mesh import messages as forwarding
 from actors.steps.open_run import messages as open_run
+from actors.steps.open_run.claims.messages import LeftOut
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.schema.message import Message
 from actors.steps.schema.packed_work import PackedWork
@@ -71,7 +72,7 @@ FOUNDERS_MESSAGES: tuple[type[Message], ...] = (
     leading.Plan,
     leading.StartAveraging,
     membership.ChangeSettings,
-    open_run.LeftOut,
+    LeftOut,
     open_run.TermsRequest,
     open_run.SumsRefused,
     open_run.CodecSums,

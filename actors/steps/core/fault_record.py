@@ -48,8 +48,8 @@ def _longer(entry: _Entry, fault: Fault, *, is_founder: bool) -> int:
 class FaultRecord:
     """The recent faults of all members, by peer id, so that leaving and joining again clears nothing.
 
-    `Glitches` enters values that are not finite, and ends rounds. In an open run, the judge enters all other faults.
-    A suspension begins at once.
+    `Glitches` enters values that are not finite, and in an open run the judge enters all other faults. `FaultKeeper`
+    ends rounds. A suspension begins at once.
     """
 
     def __init__(self) -> None:

@@ -7,12 +7,12 @@ receives such a value drops only the microbatch, and the strike goes to the send
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from itertools import count
 
 from actors.run_events.flow import WorkResumed
 from actors.run_events.planning import InputRefused, MemberGlitched, MemberSuspended
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.consensus.decision import Decision
 from actors.steps.core.fault_kinds import MAX_STRIKES, Fault
 from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.hooks import DecisionChange
@@ -76,7 +76,7 @@ class Glitches(Part):
         """The stage whose founders have to show whether they also fail without the contributors."""
 
     def decided(self, change: DecisionChange) -> None:
-        """Let the strikes of a round expire, and end the suspensions that have run out."""
+        """Let the strikes of a round expire."""
         context = self._context
         if change.next_step or change.rolled_back:
             self._strikes.clear()
@@ -84,18 +84,8 @@ class Glitches(Part):
             if self._tested_stage is not None and not _lacks_work(change, self._tested_stage):
                 self._tested_stage = None
             context.faults.excluded_from_round = set()
-            self._end_round(change.decision)
         if self._tested_stage is not None:
             context.faults.excluded_from_round |= context.decision.contributors & context.view.peers
-
-    def _end_round(self, decision: Decision) -> None:
-        """Take over the faults that a commit names, so that they outlast their leader."""
-        context = self._context
-        if decision.record is not None:
-            context.faults.adopt(entry for entry in decision.record.faults if entry.peer in decision.contributors)
-        for peer in context.faults.end_round(context.view.peers, self._leader.may_return):
-            if context.leader.peer_id == context.me.peer_id:
-                context.notify(WorkResumed(context.step, context.name(peer)))
 
     # What happens here
 
@@ -247,3 +237,27 @@ class Glitches(Part):
             f"the values of stage {stage} are repeatedly not finite at {context.names(peers)}; "
             "lower optimizer.lr if the loss has risen, and otherwise check the hardware"
         )
+
+
+class FaultKeeper(Part):
+    """Takes over the faults that each commit names, so that they outlast their leader, and ends suspensions.
+
+    Args:
+        context: shared state; `context.faults` is written here.
+        may_return: whether a member whose suspension has run out may work again.
+    """
+
+    def __init__(self, context: StepContext, may_return: Callable[[str], bool]) -> None:
+        super().__init__(context)
+        self._may_return = may_return
+
+    def decided(self, change: DecisionChange) -> None:
+        """End the round in the record."""
+        context = self._context
+        if not (change.next_step or change.rolled_back):
+            return
+        if (record := change.decision.record) is not None:
+            context.faults.adopt(entry for entry in record.faults if entry.peer in change.decision.contributors)
+        for peer in context.faults.end_round(context.view.peers, self._may_return):
+            if context.leader.peer_id == context.me.peer_id:
+                context.notify(WorkResumed(context.step, context.name(peer)))

@@ -1,8 +1,6 @@
-"""What a run needs if strangers contribute. `trust.py` attaches it. See docs/internals/faults.md.
+"""What a run needs if strangers contribute. `policy.py` attaches it. See docs/internals/faults.md.
 
-- `claims/` bounds what contributors say about themselves.
-- `judge.py` decides which statements about others count, and enters faults. `reachability.py` applies its rule to
-  reports of broken links.
+- `trust/` bounds what contributors say about themselves, and judges what they say about others.
 - `flowing/` has rounds of asynchronous local SGD, in which nobody waits for a contributor.
 
 The record of faults is part of the core, since any run suspends a member whose values are not finite. Commits carry up

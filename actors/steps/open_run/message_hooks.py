@@ -5,6 +5,7 @@ from __future__ import annotations
 from actors.steps.core.founders import is_contributor
 from actors.steps.core.step_state import StepContext
 from actors.steps.open_run import messages
+from actors.steps.open_run.claims.messages import LeftOut
 from actors.steps.schema.message import Message
 from actors.steps.sender_rules import Rule, indices_error
 
@@ -18,7 +19,7 @@ def _pass_log(context: StepContext, sender: str, message: messages.PassLog) -> s
 
 
 RULES: dict[type[Message], Rule | None] = {
-    messages.LeftOut: None,
+    LeftOut: None,
     messages.PassLog: _pass_log,
     messages.SlicesLate: None,
     messages.TermsRequest: _from_founder,

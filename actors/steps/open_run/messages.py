@@ -1,4 +1,4 @@
-"""The messages that only open runs have. All but `LeftOut` belong to flowing rounds."""
+"""The messages of flowing rounds: logs of work, complaints about slices, and what checks the sums of an average."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from actors.steps.averaging.messages import RequestedChunk
 from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.schema.message import Channel, Message, StepMessage
+from actors.steps.schema.message import Channel, StepMessage
 
 
 @dataclass(frozen=True)
@@ -37,14 +37,6 @@ class PassLog(StepMessage):
     """Whether no pass follows."""
     is_void: bool = False
     """Whether the sender has lost this work, and waits for the next round."""
-
-
-@dataclass(frozen=True)
-class LeftOut(Message):
-    """From the leader to a member: why its work does not count, and what it has to expect."""
-
-    step: int
-    reason: str
 
 
 @dataclass(frozen=True)

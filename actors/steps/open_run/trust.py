@@ -18,8 +18,8 @@ from actors.steps.extension import Extension
 from actors.steps.open_run import judge
 from actors.steps.open_run.claims import losses, speeds, validations
 from actors.steps.open_run.claims import reports as figures
+from actors.steps.open_run.claims.messages import LeftOut
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
-from actors.steps.open_run.messages import LeftOut
 from actors.steps.open_run.reachability import Reachability
 from actors.steps.open_run.state import OpenRunState
 

@@ -19,7 +19,6 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import FEW
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.core import effects, events
-from actors.steps.core.part import Part
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import ChunkOf, Payload, Tensors, TokensOf
 from actors.steps.protocol import StepProtocol
@@ -34,6 +33,7 @@ from tests.worlds.nodes import Node, World
 from tests.worlds.steps.exact_model import LAYOUT
 from tests.worlds.steps.fault_injector import FaultInjector, ScheduleInjector
 from tests.worlds.steps.invariants import Invariants, why_unrecoverable
+from tests.worlds.steps.part_order import shuffle_parts
 from tests.worlds.steps.passes import tokens_of
 from tests.worlds.steps.peer_oracle import PeerOracle
 from tests.worlds.steps.shards import Shards
@@ -125,7 +125,7 @@ class StepWorld(World[StepProtocol]):
             self.setup = replace(self.setup, layout=layout_config)
         self.setup = setup or self.setup
         self.liar = liar
-        self._make = partial(make, arrange=partial(_shuffle, random.Random(f"parts {seed}")))
+        self._make = partial(make, arrange=partial(shuffle_parts, random.Random(f"parts {seed}")))
         self._meddle = meddle
         self.members = tuple(
             sorted(
@@ -458,9 +458,3 @@ def _tensors(payload: Payload) -> Tensors:
         case TokensOf():
             return tokens_of(payload)
     return payload
-
-
-def _shuffle(rng: random.Random, parts: list[Part]) -> None:
-    """Put parts into a random order. A part that is added or removed leaves that of the others, and so the seed."""
-    salt = rng.random()
-    parts.sort(key=lambda part: random.Random(f"{salt} {type(part).__name__}").random())

@@ -1,10 +1,13 @@
 """Bounds what contributors say about themselves and their results, by what founders have measured.
 
-The leader does that once, before a figure enters a plan or a record. Planner, rebalancer, door, report, metrics and
-page read those, and need no guards of their own. A founder's figures stay as they are, and so do all in a closed run.
+The leader does that once, before a figure enters a plan or a record. Planner, rebalancer, admission server, report,
+metrics and page read those, and need no guards of their own. A founder's figures stay as they are.
 
 - `speeds.py`: tokens/s, by the other members of the stage and by the times of microbatches on the leader's clock.
 - `reports.py`: bytes, rates, times, FLOPs, memory and attention logits, by the counted work and the other members.
 - `losses.py`: training losses, by the last stage's own.
 - `validations.py`: validation losses, by a second route.
+
+`judge.py` decides which statements about other members count, and enters faults. `reachability.py` applies its rule to
+reports of broken links. `state.py` has what all of them remember.
 """

@@ -19,6 +19,7 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.core.verdict import differs
 from actors.steps.durability import messages as saving
 from actors.steps.open_run import messages as open_run
+from actors.steps.open_run.claims.messages import LeftOut
 from actors.steps.open_run.messages import SlicesLate
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.state_transfer import messages as transfer
@@ -81,7 +82,7 @@ class Wording:
                 return listed([*parts, "that is all"] if is_closed else parts, "nothing new")
             case pipeline.Glitched():
                 return "I have computed a value that is not finite"
-            case open_run.LeftOut(reason=reason):
+            case LeftOut(reason=reason):
                 return reason
             case orders.ReportUpdate(report=report):
                 return self._report(report)
