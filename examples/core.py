@@ -43,7 +43,7 @@ def train_step(mesh, microbatches, dying=None):
     waiting = list(range(len(microbatches)))
     while waiting:
         index = waiting.pop(0)
-        # A real route prefers fast replicas: actors/steps/routing/route_choice.py.
+        # A real route prefers fast replicas: actors/steps/core/route_choice.py.
         route = [replicas[index % len(replicas)] for replicas in mesh]
         repeated = {stage for stage, replicas in enumerate(mesh) if any(index in one.counted for one in replicas)}
         losses[index] = send_through(route, index, microbatches[index], 1 / len(microbatches), repeated)

@@ -26,8 +26,8 @@ from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.planned_route import PlannedRoute, RouteTable
 from actors.steps.durability import messages as durability
 from actors.steps.large_mesh import messages as forwarding
-from actors.steps.open_run import messages as open_run
-from actors.steps.open_run.claims.messages import LeftOut
+from actors.steps.open_run.flowing import messages as open_run
+from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.schema.message import Message
 from actors.steps.schema.packed_work import PackedWork

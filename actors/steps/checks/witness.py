@@ -39,7 +39,7 @@ from actors.steps.core.verdict import (
     proves,
     signed,
 )
-from actors.steps.open_run.judge import is_corroborated
+from actors.steps.open_run.trust.judge import is_corroborated
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.pass_watch import PassWatch
 from actors.steps.rounds.choice import RoundKinds

@@ -16,10 +16,10 @@ from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.planned_route import PlannedRoute
+from actors.steps.core.connected_workers import Unreachable
 from actors.steps.core.effects import Effect, Send
 from actors.steps.core.fault_kinds import Fault
-from actors.steps.routing.connected_workers import Unreachable
-from actors.steps.routing.route_choice import RouteChoice
+from actors.steps.core.route_choice import RouteChoice
 
 
 class ValidationPolicy:

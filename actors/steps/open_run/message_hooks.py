@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from actors.steps.core.founders import is_contributor
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run import messages
-from actors.steps.open_run.claims.messages import LeftOut
+from actors.steps.open_run.flowing import messages
+from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.schema.message import Message
 from actors.steps.sender_rules import Rule, indices_error
 

@@ -6,12 +6,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.core.connected_workers import disconnected, find_route, most_stranded
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from actors.steps.planning.stage_attempts import StageAttempts
-from actors.steps.routing.connected_workers import disconnected, find_route, most_stranded
 
 MAX_RESETS = 4
 """After more resets in a slot, workers must reach all workers of neighbouring stages. A higher value repeats more work

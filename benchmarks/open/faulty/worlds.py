@@ -17,7 +17,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.core import effects, events
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.open_run.messages import CodecSums, SumTerm
+from actors.steps.open_run.flowing.messages import CodecSums, SumTerm
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.protocol import StepProtocol
 from actors.steps.schema.message import Channel

@@ -35,7 +35,7 @@ share of the microbatches. Replicas differ little from those beside them, and `c
 
 
 def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], microbatches: int) -> list[tuple[int, ...]]:
-    """Return the replica of each stage for every microbatch, by the rule of `actors/steps/routing/route_choice.py`.
+    """Return the replica of each stage for every microbatch, by the rule of `actors/steps/core/route_choice.py`.
 
     Each microbatch goes to the replica that would be done first if it never waited. A part of the load is random, so
     that replicas do not always exchange with the same ones.

@@ -22,7 +22,7 @@ from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, S
 from actors.steps.large_mesh.step_hooks import LargeMesh
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.flowing.memory import FlowMemory
-from actors.steps.open_run.trust import OpenRunTrust
+from actors.steps.open_run.policy import OpenRunTrust
 from actors.steps.pipeline.messages import Backward
 from actors.steps.rounds.choice import RoundKinds
 from actors.steps.rounds.stage_worker import StageWorker

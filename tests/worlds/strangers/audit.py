@@ -14,8 +14,8 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.holdings import refusal
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Tensors
+from actors.steps.open_run.flowing.messages import SumFault, SumsRefused
 from actors.steps.open_run.flowing.own_link import PATIENCE_TIMEOUTS
-from actors.steps.open_run.messages import SumFault, SumsRefused
 from actors.steps.rounds.shared.led_slot import PauseReason
 from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, TransferKind
 from checkpoint.format.holdings import Holdings

@@ -7,8 +7,8 @@ import random
 from collections.abc import Callable, Sequence
 
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.open_run.claims.messages import LeftOut
-from actors.steps.open_run.messages import PassLog, SlicesLate, SumFault, SumsRefused
+from actors.steps.open_run.flowing.messages import PassLog, SlicesLate, SumFault, SumsRefused
+from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.protocol import StepProtocol
 from orchestrator.testing.home import Home

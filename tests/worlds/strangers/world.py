@@ -19,7 +19,7 @@ from actors.steps.consensus.membership_messages import RemoveVoters, removal_tex
 from actors.steps.consensus.messages import Accepted
 from actors.steps.core import effects
 from actors.steps.core.steering_rules import owners_changes
-from actors.steps.open_run.messages import CodecSums, SumsRefused
+from actors.steps.open_run.flowing.messages import CodecSums, SumsRefused
 from orchestrator.testing.home import Home
 from orchestrator.testing.network import Quality, Site
 from orchestrator.testing.stub_crypto import StubCrypto

@@ -29,7 +29,7 @@ from actors.steps.open_run.flowing.codec_sums import hands_on_sums
 from actors.steps.open_run.flowing.memory import FlowMemory, RunningAverage
 from actors.steps.open_run.flowing.sharing import Sharing, able_to_add, learn_site_rates, sharing_of, sites_in
 from actors.steps.open_run.flowing.trace import trace_of
-from actors.steps.open_run.judge import enter_fault, hear, is_confirmed, is_corroborated, is_heard
+from actors.steps.open_run.trust.judge import enter_fault, hear, is_confirmed, is_corroborated, is_heard
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.signed_averages import SIGNED_TWO, disproved
 from actors.steps.rounds.shared.averages import MAX_STALLS, RoundAverages, is_too_large

@@ -11,11 +11,11 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run.claims.validations import Validations
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
 from actors.steps.open_run.flowing.pace import MOST_SPOILT, culprits, spoiler
 from actors.steps.open_run.flowing.standings import EXCUSED
-from actors.steps.open_run.judge import enter_fault, is_charged
+from actors.steps.open_run.trust.judge import enter_fault, is_charged
+from actors.steps.open_run.trust.validations import Validations
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.rounds.shared.planner import Key
 

@@ -19,7 +19,7 @@ from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.codec_sketch import sum_spans
-from actors.steps.open_run.messages import CodecSums, CodecSumsRequest
+from actors.steps.open_run.flowing.messages import CodecSums, CodecSumsRequest
 from actors.steps.rounds.shared.part_rules import CompletedAverage, Replica
 from actors.steps.state_transfer.chunks import Chunking
 from sharding.codecs.formats import may_learn_sums

@@ -12,7 +12,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run.messages import PassLog
+from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.schema.bitmap import has_bit
 
 

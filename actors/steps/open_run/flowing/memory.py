@@ -23,14 +23,14 @@ from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.site_load import Worker, crossings, link_of
 from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.ledger import RoundLedger
+from actors.steps.open_run.flowing.messages import PassLog, SumFault, SumsRefused
 from actors.steps.open_run.flowing.own_link import OwnLink
 from actors.steps.open_run.flowing.pace import Pace
 from actors.steps.open_run.flowing.route_losses import RouteLosses
 from actors.steps.open_run.flowing.site_rates import SiteLoad, SiteRates
 from actors.steps.open_run.flowing.standings import Standings
 from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK, MBIT
-from actors.steps.open_run.judge import enter_fault, tell
-from actors.steps.open_run.messages import PassLog, SumFault, SumsRefused
+from actors.steps.open_run.trust.judge import enter_fault, tell
 
 AT_PACE = 1.5
 """A downlink that would have carried up to this many parts during an average has been busy with it throughout."""

@@ -25,8 +25,8 @@ from actors.steps.large_mesh.grid import flowing_grid_of, seated
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, typical_size
 from actors.steps.open_run.flowing.codec_sketch import sketches_of
 from actors.steps.open_run.flowing.codec_sums import CodecSumsTransfer, hands_on_sums
+from actors.steps.open_run.flowing.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.open_run.flowing.sum_checks import CheckedAttempt, SumChecks
-from actors.steps.open_run.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.rounds.shared.part_rules import CompletedAverage, PartRules, Refusal, Replica
 from sharding.codecs.gradient_layout import GradientLayout
 

@@ -13,10 +13,10 @@ from actors.steps.core.founders import founders_among
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.open_run.flowing.averages import FlowAverages
+from actors.steps.open_run.flowing.messages import PassLog, SlicesLate
 from actors.steps.open_run.flowing.planner import FlowPlanner
 from actors.steps.open_run.flowing.route_losses import RoutedLoss
-from actors.steps.open_run.judge import enter_fault, is_heard
-from actors.steps.open_run.messages import PassLog, SlicesLate
+from actors.steps.open_run.trust.judge import enter_fault, is_heard
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.rounds.shared.average_phase import BaseAveragePhase
 from actors.steps.rounds.shared.leader_phase import LeaderPhase

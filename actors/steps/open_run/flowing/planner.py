@@ -18,21 +18,21 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.core.connected_workers import connected, find_route
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import founders_among
 from actors.steps.core.pipeline_rates import memory_limits, stage_time, trip_times
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run.claims.speeds import learn_speeds, note_trip
-from actors.steps.open_run.claims.validations import Validations
 from actors.steps.open_run.flowing.blame import Blame
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
+from actors.steps.open_run.trust.speeds import learn_speeds, note_trip
+from actors.steps.open_run.trust.validations import Validations
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.round_progress import FULL, SURELY_FITS
 from actors.steps.rounds.shared.planner import Key, RoundPlanner
-from actors.steps.routing.connected_workers import connected, find_route
 from actors.steps.schema.bitmap import to_bitmap
 from actors.steps.schema.packed_work import added_bytes
 

@@ -20,7 +20,7 @@ from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, clipped_sum, with_bounded_sums
-from actors.steps.open_run.messages import SumFault, SumsRefused, SumTerm, TermsRequest
+from actors.steps.open_run.flowing.messages import SumFault, SumsRefused, SumTerm, TermsRequest
 
 EARLY = 4
 """Of each owner, one of this many first chunks is checked, and one of the others. A machine that is always wrong then

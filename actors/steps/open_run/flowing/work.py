@@ -22,8 +22,8 @@ from actors.steps.core.part import on_timer
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.ledger import is_among
+from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.open_run.flowing.speed import SpeedMeter
-from actors.steps.open_run.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.rounds.shared.work import PROBE_GROWTH, RoundWork, Worker

@@ -13,9 +13,11 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink
+from actors.steps.core.connected_workers import Unreachable, connected, find_route
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import founders_among
 from actors.steps.core.policies import ValidationPolicy
+from actors.steps.core.route_choice import RouteChoice
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import MAX_DOUBLINGS
@@ -23,8 +25,6 @@ from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
 from actors.steps.rounds.exact.merged_plan import merge_plans
 from actors.steps.rounds.shared.planner import Key, RoundPlanner
-from actors.steps.routing.connected_workers import Unreachable, connected, find_route
-from actors.steps.routing.route_choice import RouteChoice
 from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, segments
 
 FEW_REPEATS = 16

@@ -11,12 +11,12 @@ import pytest
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.effects import Compute, Send
 from actors.steps.core.events import Computed
+from actors.steps.core.route_choice import RouteChoice
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, PipelineDone
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.routing.route_choice import RouteChoice
 from tests.actors.steps.support.parts import PLAN, context, follow
 
 LAYOUT = (2, 2, 2)

@@ -18,9 +18,9 @@ from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.verdict import differs
 from actors.steps.durability import messages as saving
-from actors.steps.open_run import messages as open_run
-from actors.steps.open_run.claims.messages import LeftOut
-from actors.steps.open_run.messages import SlicesLate
+from actors.steps.open_run.flowing import messages as open_run
+from actors.steps.open_run.flowing.messages import SlicesLate
+from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.state_transfer import messages as transfer
 

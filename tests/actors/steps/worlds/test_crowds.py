@@ -12,12 +12,12 @@ from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.core import effects
 from actors.steps.core.arrays import digest
+from actors.steps.core.connected_workers import disconnected
 from actors.steps.core.setup import ConsensusConfig
+from actors.steps.open_run.flowing.messages import SumTerm
 from actors.steps.open_run.flowing.useful_uplink import MBIT
-from actors.steps.open_run.messages import SumTerm
 from actors.steps.protocol import StepProtocol
 from actors.steps.rounds import replica_round
-from actors.steps.routing.connected_workers import disconnected
 from benchmarks.open.world import OpenRunWorld
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig

@@ -15,7 +15,7 @@ from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.suspensions import suspensions_in
-from actors.steps.open_run.messages import PassLog, SlicesLate
+from actors.steps.open_run.flowing.messages import PassLog, SlicesLate
 from actors.steps.pipeline.messages import Forward, MicrobatchLate, NotFiniteReceived
 from sharding.config import AveragingConfig
 from tests.worlds.steps.open_world import OpenStepWorld

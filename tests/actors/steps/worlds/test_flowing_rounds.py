@@ -11,8 +11,8 @@ from actors.steps.consensus.round_trace import Timing
 from actors.steps.core import effects, events
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
+from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
-from actors.steps.open_run.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig

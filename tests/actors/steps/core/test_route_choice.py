@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.steps.routing.route_choice import RouteChoice
+from actors.steps.core.route_choice import RouteChoice
 
 NONE = ("", "")
 """No replica of either stage has the microbatch."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from actors.steps.core.policies import TrustPolicy
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run.claim_memory import ClaimMemory
-from actors.steps.open_run.statements import Statements
+from actors.steps.open_run.trust.claim_memory import ClaimMemory
+from actors.steps.open_run.trust.statements import Statements
 
 
 class OpenRunState(TrustPolicy):

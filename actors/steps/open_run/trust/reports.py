@@ -15,8 +15,8 @@ from actors.steps.consensus.commit_record import WAITS, WORK, StepProfile, Traff
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run.claims.speeds import FAR, FEWEST_PEERS, recorded_speeds
-from actors.steps.open_run.judge import enter_fault
+from actors.steps.open_run.trust.judge import enter_fault
+from actors.steps.open_run.trust.speeds import FAR, FEWEST_PEERS, recorded_speeds
 from actors.steps.planning.record_bounds import MAX_COUNT
 
 OTHER_STAGE = 4.0

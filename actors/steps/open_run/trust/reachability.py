@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from actors.steps.core.connected_workers import Unreachable, find_route
 from actors.steps.core.policies import LinkPolicy
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run.judge import is_corroborated, is_heard
-from actors.steps.routing.connected_workers import Unreachable, find_route
+from actors.steps.open_run.trust.judge import is_corroborated, is_heard
 
 
 class Reachability(LinkPolicy):

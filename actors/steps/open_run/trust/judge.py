@@ -29,8 +29,8 @@ from actors.steps.core.fault_kinds import Fault
 from actors.steps.core.founders import counts_against, is_contributor
 from actors.steps.core.measured_speeds import SLOWEST_UPLINK
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run.claims.messages import LeftOut
-from actors.steps.open_run.state import state_of
+from actors.steps.open_run.trust.messages import LeftOut
+from actors.steps.open_run.trust.state import state_of
 
 FEWEST_WITNESSES = 2
 

@@ -15,13 +15,12 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.step_state import MAX_REASON, StepContext
 from actors.steps.extension import Extension
-from actors.steps.open_run import judge
-from actors.steps.open_run.claims import losses, speeds, validations
-from actors.steps.open_run.claims import reports as figures
-from actors.steps.open_run.claims.messages import LeftOut
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
-from actors.steps.open_run.reachability import Reachability
-from actors.steps.open_run.state import OpenRunState
+from actors.steps.open_run.trust import judge, losses, speeds, validations
+from actors.steps.open_run.trust import reports as figures
+from actors.steps.open_run.trust.messages import LeftOut
+from actors.steps.open_run.trust.reachability import Reachability
+from actors.steps.open_run.trust.state import OpenRunState
 
 MAX_DETAIL = 100
 """Characters of a broken sender rule that a member's owner is told."""

@@ -14,7 +14,7 @@ from itertools import pairwise
 
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.routing.connected_workers import Unreachable, connected, find_route
+from actors.steps.core.connected_workers import Unreachable, connected, find_route
 
 FIBONACCI_HASH = 2_654_435_769
 
