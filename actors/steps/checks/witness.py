@@ -39,7 +39,6 @@ from actors.steps.core.verdict import (
     proves,
     signed,
 )
-from actors.steps.open_run.trust.judge import is_corroborated
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.pass_watch import PassWatch
 from actors.steps.rounds.choice import RoundKinds
@@ -311,7 +310,7 @@ class Witness(Part, PassWatch):
         needs_founder = bool(check.disagreeing) and contributors.issuperset(check.disagreeing)
         if needs_founder and check.route.replicas[check.stage] not in contributors:
             # One contributor's word against a founder's card is not worth minutes of a holder's processor.
-            needs_founder = is_corroborated(context, check.disagreeing)
+            needs_founder = context.trust.is_corroborated(check.disagreeing)
 
         def rank(peer: str) -> tuple[bool, bool, bool, bool, bytes]:
             is_doubtful = peer in self._silent or peer not in context.plan.workers

@@ -82,8 +82,8 @@ class TrustPolicy:
         """Whether a member's word is considered at all."""
         return True
 
-    def is_corroborated(self, witness: str) -> bool:
-        """Whether the word of this one witness suffices to route around a member."""
+    def is_corroborated(self, witnesses: Collection[str]) -> bool:
+        """Whether the word of these witnesses, of which there is at least one, suffices to route around a member."""
         return True
 
     def hear(self, witness: str, subject: str, fault: Fault, *, has_cost: bool = True) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from actors.run_events.flow import WorkLeftOut
@@ -78,8 +78,8 @@ class OpenRunTrust(OpenRunState, Part):
     def is_heard(self, peer: str) -> bool:
         return judge.is_heard(self._context, peer)
 
-    def is_corroborated(self, witness: str) -> bool:
-        return judge.is_corroborated(self._context, [witness])
+    def is_corroborated(self, witnesses: Collection[str]) -> bool:
+        return judge.is_corroborated(self._context, witnesses)
 
     def hear(self, witness: str, subject: str, fault: Fault, *, has_cost: bool = True) -> bool:
         return judge.hear(self._context, witness, subject, fault, has_cost=has_cost)

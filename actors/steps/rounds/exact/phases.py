@@ -235,7 +235,7 @@ class AveragePhase(BaseAveragePhase):
             return self.name
         named = sorted(averaging.members.intersection(message.missing))
         confirmed = [peer for peer in named if context.trust.hear(sender, peer, Fault.STALLS)]
-        if confirmed or not named or context.trust.is_corroborated(sender):
+        if confirmed or not named or context.trust.is_corroborated([sender]):
             return self._stalled(sender, message, confirmed)
         if not self._unconfirmed:
             context.timeouts.after(context.now, ("deadline",), context.setup.min_timeout_s, "")
