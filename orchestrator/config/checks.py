@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import math
+import re
 
 from actors.interface.fault_schedule import parse
 from actors.interface.listen_address import AUTO, NOWHERE
@@ -22,7 +23,6 @@ from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.custom_codec import check_codec
 from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.local_checks import check_local, variants
-from orchestrator.config.node_checks import check_nodes
 from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -35,6 +35,12 @@ from sharding.plan.partition import is_within, partition, share
 from sharding.plan.presets import check_model
 from sharding.plan.steering import History
 from sharding.train_config import LostStagePolicy
+
+_LABEL = "[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
+_LABEL_KEY = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_LABEL}")
+_LABEL_SELECTOR = re.compile(rf"!?(?:{_LABEL}|in\({_LABEL}(?:, ?{_LABEL})*\))")
+"""Ray's syntax for labels. Its own check would cost every command the import of Ray."""
+_RESOURCE_SETTINGS = {"CPU": "ray.cpus_per_shard", "GPU": "ray.gpus_per_shard"}
 
 
 def check(config: RunConfig) -> None:
@@ -53,7 +59,7 @@ def check(config: RunConfig) -> None:
     if config.data.chat_template and config.data.tokenizer in ("bytes", "bpe") and config.data.source != NO_CORPUS:
         raise ConfigError("data.chat_template needs the tokenizer of a model. Set model.pretrained or data.tokenizer.")
     _check_addresses(config)
-    check_nodes(config)
+    _check_nodes(config)
     if config.limits.hours:
         try:
             hours_of(config.limits.hours)
@@ -282,6 +288,22 @@ def _check_names(config: RunConfig) -> None:
             checked_name(name, "mesh.participants:", is_person=True)
     except ValueError as error:
         raise ConfigError(str(error)) from None
+
+
+def _check_nodes(config: RunConfig) -> None:
+    """Raise ConfigError for a choice of nodes that Ray cannot follow."""
+    for name, amount in config.ray.resources.items():
+        if name in _RESOURCE_SETTINGS:
+            raise ConfigError(f"ray.resources is for custom resources. For {name}, set {_RESOURCE_SETTINGS[name]}.")
+        if isinstance(amount, bool) or not isinstance(amount, int | float) or not 0.0001 <= amount < math.inf:
+            raise ConfigError(f"ray.resources: {name} needs a number of at least 0.0001, not {amount!r}.")
+    for key, selector in config.ray.label_selector.items():
+        if not _LABEL_KEY.fullmatch(str(key)):
+            raise ConfigError(f"ray.label_selector: {key!r} cannot be the name of a label.")
+        if type(selector) not in (str, int) or not _LABEL_SELECTOR.fullmatch(str(selector)):
+            raise ConfigError(
+                f'ray.label_selector: {key} needs a text such as "a", "!a", "in(a,b)" or "!in(a,b)", not {selector!r}.'
+            )
 
 
 def _check_addresses(config: RunConfig) -> None:

@@ -22,8 +22,7 @@ from orchestrator.config.references import check_references
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import Setting, config_fields, sections, user_settings
 from orchestrator.config.suggestions import quoted, unknown_setting
-from orchestrator.config.yaml_slips import first_slip
-from orchestrator.config.yaml_text import MAX_BYTES, Unquoted, parse_yaml, read_config_file, read_yaml_text
+from orchestrator.config.yaml_text import MAX_BYTES, Unquoted, check_slips, parse_yaml, read_config_file
 from orchestrator.migrations.setting_names import NEW_NAMES, ONCE_DOCUMENTED, RETIRED
 from orchestrator.migrations.stored_settings import is_whole_config
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file
@@ -70,26 +69,17 @@ def nested_sections(given: Given) -> dict[str, Any]:
 def from_file(path: str) -> Given:
     """Return the settings in a YAML file. Raises ConfigError."""
     try:
-        given = from_mapping(read_config_file(path, marks=True), f"The config file {path}")
+        given = from_mapping(read_config_file(path), f"The config file {path}")
     except ConfigError:
-        _check_slips(path)
+        check_slips(path)
         raise
     if any(
         config_fields()[NEW_NAMES.get(key, key)].interval and re.search(r"\s\w", str(one))
         for key, one in given.items()
         if isinstance(one, str) and one != MISSING and key not in RETIRED
     ):
-        _check_slips(path)  # YAML has joined the next line to a number
+        check_slips(path)  # YAML has joined the next line to a number
     return given
-
-
-def _check_slips(path: str) -> None:
-    slip = ""
-    file = Path(file_url_path(path)).expanduser()
-    with contextlib.suppress(OSError, ValueError):
-        slip = first_slip(read_yaml_text(file)) if file.is_file() else ""  # a pipe cannot be read again
-    if slip:
-        raise ConfigError(f"The config file {path} cannot be read as YAML: {slip}.") from None
 
 
 def config_files(path: str | Path | Sequence[str] | None) -> Sequence[str]:
@@ -312,7 +302,7 @@ def _read_json(key: str, path: str) -> Any:
 
 def _parsed(key: str, value: str) -> Any:
     try:
-        return parse_yaml(value, marks=True)
+        return parse_yaml(value)
     except ConfigError as error:
         raise ConfigError(
             f"{key}={quoted(value)} cannot be read: {error}. Write a list as [a, b] and a section as {{a: 1}}, with "

@@ -20,8 +20,7 @@ import yaml
 from actors.interface.serve_config import SHARED_SERVE_SETTINGS
 from orchestrator.config.adapter import replaced_by_adapter, with_adapter
 from orchestrator.config.checks import check
-from orchestrator.config.default_codec import with_default_codec
-from orchestrator.config.derived_defaults import with_derived_defaults
+from orchestrator.config.derived_defaults import with_default_codec, with_derived_defaults
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import (
     Given,

@@ -1,7 +1,12 @@
-"""Reads YAML with all values as text: the type of a setting decides what `off` or `1e-3` means, not YAML."""
+"""Reads YAML with all values as text: the type of a setting decides what `off` or `1e-3` means, not YAML.
+
+`OmegaConf.load` would follow YAML 1.1 before any type is known. It reads `run_id: 0123` as 83, the commit `12e45` as a
+float, and the column `no` as False, and nothing could get the text back.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
@@ -13,6 +18,7 @@ import yaml
 
 from checkpoint.storage.written_paths import file_url_path
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.settings import sections, user_settings
 
 MAX_BYTES = 4 << 20
 MAX_VALUES = 200_000
@@ -21,6 +27,15 @@ MAX_DEPTH = 30
 LONG_TEXT = 64 << 10
 """PyYAML's own parser has the better messages, but takes seconds for a megabyte. Longer texts go to libyaml."""
 _TEXT_TAG = "tag:yaml.org,2002:str"
+_LINE = re.compile(r"( *)([A-Za-z_][\w.]*)(.*)")
+_OPEN_VALUE = re.compile(r"\s*:\s*(&\S+\s*)?(#.*|[|>\[{].*)?")
+"""The text after a key that makes the deeper lines below it a part of the value."""
+_SEPARATORS = (
+    (r":[^\s]", "has no space after its colon"),
+    (r"\s*=", "has = in the place of a colon"),
+    (r"\s*[;\uff1a]", "has another character than a plain colon"),
+    (r"\s+[^\s:]|\s*$", "has no colon"),
+)
 
 
 class Unquoted(str):
@@ -75,31 +90,25 @@ class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
         mapping: dict[Any, Any] = super().construct_mapping(node, deep)
         return mapping
 
-
-class _MarkingLoader(_TextLoader):
-    """Also tells which texts had no quotes."""
-
-    def construct_marked(self, node: Any) -> str:
+    def construct_text(self, node: Any) -> str:
         text: str = self.construct_scalar(node)
         is_tagged_as_text = node.tag == _TEXT_TAG and self.resolve(yaml.ScalarNode, text, (True, False)) != _TEXT_TAG
         return text if node.style or is_tagged_as_text else Unquoted(text)
 
 
-_MarkingLoader.add_constructor(_TEXT_TAG, _MarkingLoader.construct_marked)
-for _tag in ("bool", "int", "float", "timestamp"):
-    _TextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", yaml.SafeLoader.construct_yaml_str)
-    _MarkingLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", _MarkingLoader.construct_marked)
+for _tag in ("str", "bool", "int", "float", "timestamp"):
+    _TextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", _TextLoader.construct_text)
 
 
-def parse_yaml(text: str | bytes, *, marks: bool = False) -> Any:
-    """Return the nested lists, mappings and texts of a YAML document; an empty value is None.
+def parse_yaml(text: str | bytes) -> Any:
+    """Return the nested lists, mappings and texts of a YAML document.
 
-    With `marks`, texts without quotes are `Unquoted`.
+    An empty value is None, and a text without quotes is `Unquoted`.
 
     Raises ConfigError with the reason, and the line in a text of several lines.
     """
     try:
-        return yaml.load(text, _MarkingLoader if marks else _TextLoader)
+        return yaml.load(text, _TextLoader)
     except yaml.MarkedYAMLError as error:
         raise ConfigError(_reason(text, error)) from None
     except yaml.reader.ReaderError as error:
@@ -122,7 +131,7 @@ def read_yaml_text(path: Path) -> str:
     return re.sub(r"(?m)^[ \xa0]*(?:-\xa0)?|(?<=:)\xa0", lambda spaces: spaces[0].replace("\xa0", " "), text)
 
 
-def read_config_file(path: str, *, marks: bool = False) -> dict[str, Any]:
+def read_config_file(path: str) -> dict[str, Any]:
     """Return the nested settings of a config file; see `parse_yaml`. Raises ConfigError."""
     if not path:
         raise ConfigError("--config is empty. Give the path of a config file, or leave it out to use the defaults.")
@@ -137,7 +146,7 @@ def read_config_file(path: str, *, marks: bool = False) -> dict[str, Any]:
     if not content.strip():
         raise ConfigError(f"The config file {path} is empty. Without --config, all settings have their defaults.")
     try:
-        loaded = parse_yaml(content, marks=marks)
+        loaded = parse_yaml(content)
     except ConfigError as error:
         raise ConfigError(f"The config file {path} cannot be read as YAML: {error}.") from None
     if loaded is None:  # only comments
@@ -161,3 +170,44 @@ def _reason(text: str | bytes, error: yaml.MarkedYAMLError) -> str:
     if "\n" in str(text) and (begins_oddly or re.search("undefined alias|values are not", error.problem or "")):
         return f"{where}{error.problem}; put a value that begins with * % @ or has a colon in single quotes"
     return f"{where}{error.problem or error.context}"
+
+
+def check_slips(path: str) -> None:
+    """Raise ConfigError for the slip of the hand in a file that makes no sense. YAML often blames something else."""
+    slip = ""
+    file = Path(file_url_path(path)).expanduser()
+    with contextlib.suppress(OSError, ValueError):
+        slip = _first_slip(read_yaml_text(file)) if file.is_file() else ""  # a pipe cannot be read again
+    if slip:
+        raise ConfigError(f"The config file {path} cannot be read as YAML: {slip}.") from None
+
+
+def _first_slip(text: str) -> str:
+    """Return the line and the kind of the first slip at a known setting or section, or nothing."""
+    known = {*sections(), *user_settings(), *(key.rpartition(".")[2] for key in user_settings())}
+    section = ""
+    depth = None
+    inside = False
+    top = None
+    for number, line in enumerate(text.splitlines() if re.search("[:=\uff1a]", text) else (), start=1):
+        if not (found := _LINE.match(line)) or found[2] not in known:
+            continue
+        indent = len(found[1])
+        name = found[2]
+        rest = found[3]
+        top = indent if top is None else top
+        if inside and indent > (top if depth is None else depth):
+            continue
+        where = f"line {number}: {name}"
+        is_of_section = f"{section}.{name}" in user_settings()
+        if problem := next((problem for pattern, problem in _SEPARATORS if re.match(pattern, rest)), ""):
+            return f"{where} {problem}; write `{name}:{'' if name in sections() and not is_of_section else ' value'}`"
+        if indent <= top and is_of_section and name not in {*sections(), *user_settings()}:
+            return f"{where} belongs to the section {section}; indent it"
+        if indent > top and name in sections() and not is_of_section:
+            return f"{where} is a section of its own; do not indent it"
+        if indent > top and depth not in (None, indent):
+            return f"{where} is indented by {indent} spaces, and the setting before it by {depth}; use the same number"
+        section, depth = (name, None) if indent <= top else (section, indent)
+        inside = bool(_OPEN_VALUE.fullmatch(rest)) and (indent > top or name not in sections() or "{" in rest)
+    return ""

@@ -13,7 +13,7 @@ from typing import Any
 from rich.console import Console
 
 from orchestrator.config.custom_codec import with_custom_codec
-from orchestrator.config.default_codec import with_default_codec
+from orchestrator.config.derived_defaults import with_default_codec
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.stored.shards import find_shards

@@ -15,11 +15,11 @@ from actors.run_events.settings import SettingNotApplied
 from orchestrator.artifacts.migrations.format_1 import has_fingerprint
 from orchestrator.config.checks import with_model_share
 from orchestrator.config.custom_codec import with_custom_codec
-from orchestrator.config.default_codec import rounding_lines
+from orchestrator.config.derived_defaults import rounding_lines
 from orchestrator.config.local_checks import check_deepspeed
+from orchestrator.config.optimizer_checks import schedule_warnings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios.churn import ChurnAction
-from orchestrator.config.schedule import schedule_warnings
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import OpenTokens

@@ -11,7 +11,7 @@ from checkpoint.format.manifest import CHANGES
 from orchestrator.artifacts.saved.changed_settings import changed_settings
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, load
-from orchestrator.config.schedule import schedule_warnings
+from orchestrator.config.optimizer_checks import schedule_warnings
 
 WSD = "optimizer.schedule=wsd"
 
