@@ -31,6 +31,7 @@ from orchestrator.artifacts.trustee.rules import Policy
 from orchestrator.artifacts.trustee.service import Trustee
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.first_entry import EarlierClub
 from orchestrator.club.folder.host_record import REVOKED
 from orchestrator.club.folder.settings import kept_url
 from orchestrator.club.folder.start import printable
@@ -40,7 +41,6 @@ from orchestrator.club.folder.wanted_scores import WantedScores
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import pinned_checkpoints
 from orchestrator.club.log.club_log import ClubLog
-from orchestrator.club.log.first_entry import EarlierClub
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.log.ordering import Ordering
 from orchestrator.club.log.run_rules import commits_to_return_to

@@ -16,12 +16,12 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.club.folder.first_entry import EarlierClub
 from orchestrator.club.folder.host_record import is_stray
 from orchestrator.club.folder.missed_records import MissedDecisions, SharedTallies, begun_genesis
 from orchestrator.club.folder.version_results import checkpoint_of, with_losses
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Version, version_of
-from orchestrator.club.log.first_entry import EarlierClub
 from orchestrator.club.log.head import FILE as HEAD
 from orchestrator.club.log.head import current_notice, stored_head
 from orchestrator.club.log.rules import changed
