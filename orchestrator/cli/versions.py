@@ -6,7 +6,6 @@ import argparse
 import json
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from rich.console import Console
@@ -18,6 +17,7 @@ from orchestrator.club.folder.club_folder import ClubFolder, checkpoint_place, c
 from orchestrator.club.folder.start import printable, score_lines
 from orchestrator.club.formats.versions import Version, version_of
 from orchestrator.club.job_end import check_newest_is_final
+from orchestrator.club.migrations.versions import with_validation_sets
 from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError
 from orchestrator.telemetry.report_folders import folder_of_run
@@ -33,7 +33,7 @@ def show_versions(run_id: str, *, as_json: bool, console: Console) -> int:
         return 0
     club = club_named(run_id)
     versions = club.versions()
-    versions = _with_named_set(versions)
+    versions = with_validation_sets(versions)
     sets = list(dict.fromkeys(one.validation for one in versions if one.loss is not None))
     table = Table("version", "state", "from", "steps", "data", "loss before", "loss after", box=None, pad_edge=False)
     for one in versions:
@@ -48,19 +48,6 @@ def show_versions(run_id: str, *, as_json: bool, console: Console) -> int:
     for line in (*scored, *_remarks(versions, sets)):
         console.print(printable(line))
     return 0
-
-
-def _with_named_set(versions: Sequence[Version]) -> list[Version]:
-    """Release 0.5.0 has not named its validation set. A version that begins with the same loss has the same one."""
-    found = []
-    for one in versions:
-        same = (other.validation for other in versions if other.parent == one.number and _begins_at(other, one.loss))
-        found.append(one if one.validation else replace(one, validation=next(same, "")))
-    return found
-
-
-def _begins_at(version: Version, loss: float | None) -> bool:
-    return loss is not None and version.first_loss is not None and abs(version.first_loss - loss) < 1e-4
 
 
 def _remarks(versions: Sequence[Version], sets: Sequence[str]) -> list[str]:

@@ -1,1 +1,1 @@
-"""Reads the checkpoints of earlier releases where that needs their data."""
+"""Reads the checkpoints of earlier releases, where that needs a run's config or its data."""

@@ -1,4 +1,4 @@
-"""The data of a checkpoint in format 1, which has another kind of fingerprint and does not name its tokenizer."""
+"""Reads a checkpoint in format 1, which has old settings, another kind of fingerprint, and no tokenizer."""
 
 from __future__ import annotations
 
@@ -17,9 +17,18 @@ from orchestrator.data.tokens.bpe import train_bpe
 from orchestrator.data.tokens.id_store import dtype_for
 from orchestrator.data.tokens.tokenised import cache_folder, open_tokenised
 from orchestrator.data.tokens.tokenizer import Tokenizer
+from orchestrator.migrations.setting_names import with_new_names
 
 _computed: dict[tuple[str, str], str] = {}
 """Today's hashes of corpus and tokenizer -> the old one, which costs a pass over the corpus."""
+
+
+def with_meant_settings(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the sections of its config with today's names, and with what that release had no setting for."""
+    settings = with_new_names(stored) | {"codec": {"name": "dense"}}
+    if settings.get("data", {}).get("tokenizer") == "bytes":
+        settings["data"]["tokenizer_hash"] = "bytes"
+    return settings
 
 
 def has_fingerprint(data: DataConfig, seq_len: int, fingerprint: str) -> bool:

@@ -10,12 +10,8 @@ from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, in
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.changed_settings import (
-    has_earlier_invitation,
-    is_same_corpus,
-    saved_settings,
-    validation_of,
-)
+from orchestrator.artifacts.migrations.invitations import has_earlier_invitation
+from orchestrator.artifacts.saved.changed_settings import is_same_corpus, saved_settings, validation_of
 from orchestrator.config.run_config import RunConfig
 
 VALIDATION_SETTINGS = ("seed", "microbatch_size", "validation_microbatches")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import json
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import lru_cache
@@ -16,17 +15,16 @@ from omegaconf import OmegaConf
 from actors.run_events.driver import SettingChanged
 from checkpoint.format.manifest import CHANGES, Manifest
 from orchestrator.artifacts.migrations import format_1
+from orchestrator.artifacts.migrations.invitations import has_earlier_invitation
 from orchestrator.artifacts.saved.saved_tokenizer import advice
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import ROSTER
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import has_other_ids, has_same_samples, has_same_tokens, holds_out
 from orchestrator.data.samples.mix import shares_of
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.environment.output.shareable import shareable
-from orchestrator.migrations.setting_names import with_new_names
 from orchestrator.migrations.stored_settings import completed_sections
 from sharding.architecture import parse_architecture
 from sharding.codec_ends import parse_codec_ends
@@ -117,9 +115,7 @@ def saved_settings(manifest: Manifest) -> Settings:
     sections = found if isinstance(found, dict) else {}
     stored = {str(name): values for name, values in sections.items() if isinstance(values, dict)}
     if manifest.version == 1 and stored:
-        stored = with_new_names(stored) | {"codec": {"name": "dense"}}
-        if stored.get("data", {}).get("tokenizer") == "bytes":
-            stored["data"]["tokenizer_hash"] = "bytes"
+        stored = format_1.with_meant_settings(stored)
     return completed_sections(stored) if stored else {}
 
 
@@ -201,15 +197,6 @@ def _has_same_weights(before: list[dict[str, Any]], now: list[dict[str, Any]]) -
     if sorted(names[0]) != sorted(names[1]) or names[0] == names[1]:
         return shares[0] == shares[1]
     return sorted(zip(names[0], shares[0], strict=True)) == sorted(zip(names[1], shares[1], strict=True))
-
-
-def has_earlier_invitation(config: RunConfig) -> bool:
-    """Whether a release before 0.12.0 has invited to the run. Its sites sign the start as that release chooses it."""
-    if not config.site.is_invited or config.checkpoint.is_of_club:  # its notice has the start
-        return False
-    with contextlib.suppress(OSError, ValueError, TypeError):  # reading the invitation says what is wrong with it
-        return "level" not in json.loads((config.site.folder / ROSTER).read_bytes())
-    return False
 
 
 def with_saved_rows(manifest: Manifest, train: TrainConfig) -> TrainConfig:

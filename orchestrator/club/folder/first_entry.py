@@ -1,40 +1,25 @@
 """Reads a club that has no log yet, and derives the log's first entry from its files.
 
-That is a club in its first minute, which has only the notice of its founding, or a club of an earlier release. Version
-0.5.0 had notices alone. Version 0.6.0 added these files in `trust/runs/<club>/`, which nothing writes any more:
-
-    charter-, consent-    see `checkpoint/sealing/charter.py`
-    approval-             see `checkpoint/admissions.py`
-    contribution-         a member has offered or withdrawn a file
-    verdict-              the host has accepted or declined it
-
+That is a club in its first minute, which has only the notice of its founding, or a club that was founded before there
+were logs; `club/migrations/` lists the files that such a club may have.
 Members with the same files derive the same entry, so their signatures add up.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
-
-from pydantic import TypeAdapter
 
 from actors.participant.storage.state_dir import NOTICE
 from actors.participant.stored_proofs import StoredProof, view_prefix
 from actors.steps.consensus.holdings import group_of
-from actors.transport.security.credentials import RunCrypto
-from actors.transport.security.identity import Identity, authority_id, is_signed
 from checkpoint.admissions import Admissions, spans_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holdings
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter, Seat, chain_rank, followed, machine_code, signed_charters
-from checkpoint.sealing.keys import PublicKey
-from checkpoint.storage.bundles import Bundle
+from checkpoint.sealing.charter import Seat, chain_rank, followed, signed_charters
 from checkpoint.storage.holding_marks import from_marks, stored_marks
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
@@ -42,46 +27,9 @@ from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.formats.charters import trustee_name, with_charter
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log import changes as log
-from orchestrator.club.log.changes import ClubFile, Intention, Model
-from orchestrator.club.log.rules import MAX_FILE_BYTES, learned_by
+from orchestrator.club.log.changes import Intention, Model
 from orchestrator.club.log.state import ClubState
-
-OFFER = "contribution-"
-VERDICT = "verdict-"
-
-
-@dataclass(frozen=True)
-class _Offer:
-    club: str
-    file: str
-    field: str
-    bundle: Bundle
-    serial: int
-    is_withdrawn: bool
-    key: str
-    credential: str
-
-
-@dataclass(frozen=True)
-class _Verdict:
-    club: str
-    code: str
-    serial: int
-    is_accepted: bool
-
-
-_OFFER = TypeAdapter(tuple[_Offer, str])
-_VERDICT = TypeAdapter(tuple[_Verdict, str])
-
-
-def _text(statement: _Offer | _Verdict) -> bytes:
-    return b"tessera/contribution/1\n" + json.dumps(asdict(statement), sort_keys=True).encode()
-
-
-def person_named(crypto: RunCrypto, credential: bytes) -> str:
-    """Return the name in a certificate, without the number of a further machine."""
-    name = crypto.certified_name(credential) or ""
-    return FURTHER_MACHINE.sub("", name) if crypto.group(credential) else name
+from orchestrator.club.migrations.contributions import contributed_files
 
 
 def voted_machines(store: Store, run_id: str) -> dict[str, tuple[str, str]]:
@@ -119,8 +67,9 @@ class EarlierClub:
         notice = self._notice
         versions = tuple(one.without_contributions for one in notice.versions)
         text = (self._folder / NOTICE).read_text()
+        files = contributed_files(self._folder, notice, self._store, self.charters[-1])
         return ClubState(
-            0, text, versions, notice.answering, self._model(), self._files(), (), self._has_outsiders(), self.charters
+            0, text, versions, notice.answering, self._model(), files, (), self._has_outsiders(), self.charters
         )
 
     def first_entry(self) -> Intention | None:
@@ -176,90 +125,3 @@ class EarlierClub:
             if layers:
                 seats[key] = replace(seat, spans=spans_of(layers))
         return sorted(seats.values())
-
-    def _statements(self, prefix: str) -> Iterator[bytes]:
-        for data in mailbox.contents(self._store, mailbox.run_folder(self._notice.run_id), prefix):
-            with contextlib.suppress(ValueError):  # any member may have put it there
-                yield mailbox.binary(mailbox.open_document("contribution", data), "statement")
-
-    def _files(self) -> tuple[ClubFile, ...]:
-        files = {one.code: one for one in sorted(self._offers(), key=lambda one: (one.serial, one.is_withdrawn))}
-        versions = self._notice.versions
-        for version in versions:
-            for source in (one for one in version.sources if one.code in files):
-                file = learned_by(files[source.code], version.number, source.tokens)
-                # The verdicts of a former host count only as far as the newest version has learned their files.
-                files[source.code] = replace(file, is_accepted=True if version is versions[-1] else None)
-        for verdict in sorted(self._verdicts(), key=lambda one: one.serial):
-            if verdict.code in files:
-                files[verdict.code] = replace(
-                    files[verdict.code], is_accepted=verdict.is_accepted, verdicts=verdict.serial
-                )
-        return tuple(sorted(files.values(), key=lambda one: (one.person, one.name, one.code)))
-
-    def _offers(self) -> Iterator[ClubFile]:
-        run_id = self._notice.run_id
-        for data in self._statements(OFFER):
-            with contextlib.suppress(ValueError):
-                offer, signature = _OFFER.validate_json(data)
-                credential = bytes.fromhex(offer.credential)
-                is_sound = offer.club == run_id and offer.bundle.size <= MAX_FILE_BYTES
-                is_members = self._crypto.certified(offer.key, credential)
-                if is_sound and is_members and is_signed(offer.key, _text(offer), bytes.fromhex(signature)):
-                    person = person_named(self._crypto, credential)
-                    yield ClubFile(person, offer.file, offer.field, offer.bundle, offer.serial, offer.is_withdrawn)
-
-    @cached_property
-    def _crypto(self) -> RunCrypto:
-        return RunCrypto(Identity.load_or_create(self._folder / self._folder.name), self._notice.run_id)
-
-    def _verdicts(self) -> Iterator[_Verdict]:
-        host = authority_id(self.charters[-1].authority.encode())
-        for data in self._statements(VERDICT):
-            with contextlib.suppress(ValueError):
-                verdict, signature = _VERDICT.validate_json(data)
-                if verdict.club == self._notice.run_id and is_signed(host, _text(verdict), bytes.fromhex(signature)):
-                    yield verdict
-
-
-class EarlierRequest(NamedTuple):
-    """What has waited for consent in version 0.6.0."""
-
-    intention: Intention
-    code: str
-    """The code by which people have known the request."""
-    signers: set[PublicKey]
-    """The keys of those who had agreed."""
-
-
-def waiting_requests(store: Store, state: ClubState) -> Iterator[EarlierRequest]:
-    """Yield those that no entry has settled. They lapse like any other. Raises StoreError."""
-    if state.entry >= mailbox.LIFETIME:
-        return
-    earlier = [one for one in state.charters if not one.entry]
-    found = [
-        EarlierRequest(Intention(changes), proposal.code, proposal.signers)
-        for proposal in signed_charters(store, earlier[0].training)
-        if proposal.amends(earlier[-1]) and (changes := changes_between(earlier, proposal))
-    ]
-    admissions = Admissions(with_charter(CheckpointConfig(), earlier))
-    admissions.read_approvals(store)
-    for one in admissions.approvals:
-        if not any(machine_code(seat.key) == one.code and one.layers <= seat.layers for seat in state.charter.seats):
-            admit = log.Admit(one.code, one.name, one.person, one.spans)
-            found.append(EarlierRequest(Intention((admit,)), one.code, {PublicKey.parse(one.trustee)}))
-    yield from (one for one in found if state.outcome(one.intention.digest) is None)
-
-
-def changes_between(charters: Sequence[Charter], proposal: Charter) -> tuple[log.Change, ...]:
-    """Return what a whole proposed charter asks for. Further layers are not among that: they need an admission."""
-    before = charters[-1]
-    known = [*charters, proposal]
-    changes: list[log.Change] = [log.AddTrustee(key) for key in proposal.trustees if key not in before.trustees]
-    if (proposal.host, proposal.authority) != (before.host, before.authority):
-        changes.append(log.SetHost(proposal.host, proposal.owner, proposal.authority, proposal.contacts))
-    staying = {trustee_name(known, key).lower() for key in proposal.trustees}
-    gone = {name: "" for key in before.trustees if (name := trustee_name(known, key)).lower() not in staying}
-    gone |= {FURTHER_MACHINE.sub("", one.name): one.person for one in before.seats if proposal.seat(one.key) is None}
-    changes += [log.Remove(name, person) for name, person in sorted(gone.items())]
-    return (*changes, *[log.SetAdmission(proposal.admission)] * (proposal.admission != before.admission))

@@ -7,11 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.succession import Succession
 from checkpoint.admissions import admitted_entries
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import key_name
 from checkpoint.sealing.charter import Charter
+from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.telemetry.incidents.incident import all_names
 
 
@@ -104,3 +106,9 @@ def change_lines(charters: Sequence[Charter], proposal: Charter) -> Iterator[str
         yield f"{proposal.host} becomes the host in place of {before.host}, at {', '.join(proposal.contacts)}."
     if new := [one.name for one in proposal.seats if one not in before.seats]:
         yield f"{all_names(new)} can get trained weights of {'their stages' if new[1:] else 'a stage'}."
+
+
+def person_named(crypto: RunCrypto, credential: bytes) -> str:
+    """Return the name in a certificate, without the number of a further machine."""
+    name = crypto.certified_name(credential) or ""
+    return FURTHER_MACHINE.sub("", name) if crypto.group(credential) else name

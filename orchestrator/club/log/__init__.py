@@ -12,7 +12,7 @@ only the newest state, with the votes that prove it, so nothing grows with the n
     ballots.py      a trustee's part in Paxos: `handle(now, event) -> effects`
     voter_file.py   what it must remember, and how a restored copy is noticed
     head.py         the newest state on a member's disk, and how it checks a later one
-    first_entry.py  reads a club that has no log yet: a new one, or one of an earlier release
+    proposals.py    the changes that a proposed charter asks for
     club_log.py     one member's view: the state, the open requests, and signing
     ordering.py     what its command does for the log while it runs
 

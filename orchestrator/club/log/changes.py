@@ -73,7 +73,7 @@ class ClubFile:
 
 @dataclass(frozen=True)
 class Found:
-    """The first entry. It takes over what the members have had before the log: see `first_entry.py`."""
+    """The first entry. It takes over what the members have had before the log: see `folder/first_entry.py`."""
 
     notice: str
     """The newest one, as its host has signed it."""

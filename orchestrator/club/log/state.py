@@ -34,7 +34,7 @@ class ClubState:
     """All that the members have agreed on. Equal entries give equal bytes at every member."""
 
     entry: int
-    """The number of entries so far. With 0, it is what one member makes of its own files; see `first_entry.py`."""
+    """The number of entries so far. With 0, it is what a member makes of its own files; see `folder/first_entry.py`."""
     run: str
     """The notice of the present run, as its host has signed it."""
     versions: tuple[Version, ...]

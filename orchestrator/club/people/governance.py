@@ -28,7 +28,6 @@ from orchestrator.artifacts.trustee.members import FURTHER_MACHINE, member_key
 from orchestrator.artifacts.trustee.sealed_run import chosen_threshold
 from orchestrator.artifacts.trustee.stored_runs import endorsement_text
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.first_entry import changes_between, waiting_requests
 from orchestrator.club.folder.host_record import checked_person, person_group
 from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed, mark_approved
@@ -39,9 +38,11 @@ from orchestrator.club.log import changes as log
 from orchestrator.club.log.changes import Intention, Word
 from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.ordering import unheard_voters, vote_without_unheard
+from orchestrator.club.log.proposals import changes_between
 from orchestrator.club.log.rules import NotReadyError, RuleError, changed, check_share, layers_of
 from orchestrator.club.log.run_rules import commit_of, values_of, with_budget
 from orchestrator.club.log.state import ClubState
+from orchestrator.club.migrations.requests import waiting_requests
 from orchestrator.club.switching.cut_text import later_cut_lines
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.standard_streams import can_ask

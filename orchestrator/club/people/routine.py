@@ -11,7 +11,7 @@ from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.first_entry import EarlierClub, voted_machines, waiting_requests
+from orchestrator.club.folder.first_entry import EarlierClub, voted_machines
 from orchestrator.club.folder.host_record import REVOKED
 from orchestrator.club.folder.wanted_scores import WantedScores
 from orchestrator.club.log import changes as log
@@ -20,6 +20,7 @@ from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.rules import NotReadyError, RuleError, changed
 from orchestrator.club.log.run_rules import why_not_allowed
 from orchestrator.club.log.state import ClubState
+from orchestrator.club.migrations.requests import waiting_requests
 from orchestrator.club.versions.fallback import ending_of
 
 

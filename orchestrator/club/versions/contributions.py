@@ -20,7 +20,7 @@ from actors.transport.security.credentials import RunCrypto
 from checkpoint.storage.bundles import Bundle
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.first_entry import person_named
+from orchestrator.club.formats.charters import person_named
 from orchestrator.club.log.changes import ClubFile, Intention, JudgeFile, OfferFile
 from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.rules import MAX_FILE_BYTES, missing_approvals, with_file_change

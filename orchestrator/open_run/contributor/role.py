@@ -22,7 +22,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from pydantic import TypeAdapter
 
 from actors.limits.allowance import DISMISSED, LEAVE, LEFT_FOR_LIMIT, Allowance
-from actors.participant.storage.state_dir import joined_folders
 from actors.steps.consensus.contributors import MachineName
 from actors.transport.security.identity import Identity
 from actors.transport.security.vouchers import Voucher
@@ -38,12 +37,12 @@ from orchestrator.open_run.contributor.display import Standing
 from orchestrator.open_run.contributor.door_queue import RETRY_S, DoorQueue
 from orchestrator.open_run.contributor.minimums import Machine, contributor_config, costs, fitting_settings, shortfalls
 from orchestrator.open_run.contributor.system import ContributorSystem
+from orchestrator.open_run.migrations.contributor_folders import take_over_former_folders
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.last_join import remember_join, remembered_settings
 from orchestrator.run.joining.role import RunEnded, StartOverError
 from orchestrator.run.joining.ticket_config import REPORTS
 from orchestrator.run.joining.ticket_holder import joined_site
-from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.tickets import Ticket
 
 NEWS_S = 15.0
@@ -233,7 +232,7 @@ class ContributorRole:
         ticket = Ticket.decode(answer.ticket)
         if MachineName.parse(ticket.name) is None or ticket.run_id != self._client.line.run_id:
             raise ConfigError("The door has sent a ticket for something else than this line. Tell the run's owner.")
-        _take_over_former_folders(self._folder, ticket, answer.start, self._attempts.start)
+        _delete_earlier_starts(self._folder, ticket, answer.start, self._attempts.start)
         if answer.start != self._attempts.start:
             self._store(Attempts(answer.start))
         certify(self._folder / ticket.name, ticket, self._client.machine)
@@ -322,20 +321,10 @@ def certify(folder: Path, ticket: Ticket, machine: Identity) -> None:
     Voucher(ticket.voucher.certificate, machine.private_bytes).redeem(identity, authority)
 
 
-def _take_over_former_folders(folder: Path, ticket: Ticket, start: str, last_start: str) -> None:
-    """Delete the participants of earlier starts, whose snapshots are large, and keep that of this one.
-
-    Version 0.7.0 gave each participant a folder beside this one, with a file that names its start.
-    """
+def _delete_earlier_starts(folder: Path, ticket: Ticket, start: str, last_start: str) -> None:
+    """Delete the participants of earlier starts, whose snapshots are large, and keep that of this one."""
     for participant in folder.iterdir():
         is_current = participant.name == ticket.name and start == last_start
         if MachineName.parse(participant.name) is not None and not is_current:
             shutil.rmtree(participant, ignore_errors=True)
-    for former in joined_folders(ticket.run_id):
-        mark = former / "start"
-        if not mark.exists() or running_join(former) is not None:
-            continue
-        if former.name == ticket.name and mark.read_text() == start:
-            with contextlib.suppress(OSError):  # it then begins without its snapshot
-                (former / ticket.name).rename(folder / ticket.name)
-        shutil.rmtree(former, ignore_errors=True)
+    take_over_former_folders(folder, ticket, start)

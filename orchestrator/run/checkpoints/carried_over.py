@@ -20,10 +20,10 @@ from actors.run_events.driver import (
 )
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import CHANGES, OPEN, Manifest
+from orchestrator.artifacts.migrations.invitations import has_earlier_invitation
 from orchestrator.artifacts.saved.best import other_context
 from orchestrator.artifacts.saved.changed_settings import (
     changed_settings,
-    has_earlier_invitation,
     has_other_validation,
     has_same_training_samples,
     is_same_corpus,

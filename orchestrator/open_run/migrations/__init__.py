@@ -1,0 +1,1 @@
+"""Reads what the open runs of earlier releases have stored."""
