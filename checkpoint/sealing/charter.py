@@ -14,7 +14,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property, lru_cache
 from itertools import pairwise
@@ -26,7 +26,7 @@ from pydantic import TypeAdapter
 from checkpoint.format.holdings import Holding
 from checkpoint.format.seal import MAX_TRUSTEES
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.keys import PrivateKey, PublicKey
+from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 
 CHARTER = "charter-"
@@ -198,29 +198,6 @@ def is_chain(charters: Sequence[Charter]) -> bool:
 def begins_with(charters: Sequence[Charter], first: Sequence[Charter]) -> bool:
     """Whether a chain is another one, or goes on from it."""
     return [one.digest for one in charters[: len(first)]] == [one.digest for one in first]
-
-
-def post_charters(store: Store, charters: Iterable[Charter]) -> None:
-    """Put charters or proposals of version 0.6.0 into a store, with their signatures. Raises StoreError."""
-    for charter in charters:
-        folder = mailbox.run_folder(charter.training)
-        bare = mailbox.document("charter", {"charter": _unsigned(charter).hex()})
-        consents = [_consent(charter, *one) for one in charter.signatures]
-        mailbox.post(store, folder, [(CHARTER, bare), *((CONSENT, one) for one in consents)])
-
-
-def _unsigned(charter: Charter) -> bytes:
-    return _CHARTER.dump_json(replace(charter, signatures=()), exclude={"removed", "entry", "ballot"})
-
-
-def post_consent(store: Store, charter: Charter, trustee: PrivateKey) -> None:
-    """Sign a proposal as version 0.6.0 does. That changes nothing in a club with a log. Raises StoreError."""
-    signature = trustee.sign(charter.text).hex()
-    post_charters(store, [replace(charter, signatures=((str(trustee.public), signature),))])
-
-
-def _consent(charter: Charter, trustee: str, signature: str) -> bytes:
-    return mailbox.document("consent", {"charter": charter.digest, "trustee": trustee, "signature": signature})
 
 
 def charter_file(charter: Charter) -> tuple[str, bytes]:

@@ -54,7 +54,7 @@ def with_new_names(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[st
 
 
 def with_old_names(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a config that also has each renamed setting under its old name, for programs that read reports."""
+    """Return a config that also has each renamed setting under its old name, as reports up to 0.12.0 have it."""
     found = {name: dict(value) if isinstance(value, Mapping) else value for name, value in config.items()}
     for old, new in NEW_NAMES.items():
         section, name = old.split(".")

@@ -124,8 +124,7 @@ class SiteEnding:
         is_at_once = is_scheduled or self._config.site.is_awaited
         calls = []
         for actor in self._context.actors():
-            # An attached driver may have participants of a release that could only leave.
-            method = actor.interrupt if is_at_once and hasattr(actor, "interrupt") else actor.leave
+            method = actor.interrupt if is_at_once else actor.leave
             calls.append(method.remote("its command was ended"))
         limit_s = stop_grace_s() - CLEAN_UP_S if self._is_job else last_checkpoint_limit_s(self._config)
         if is_at_once and not self._is_job:

@@ -33,7 +33,7 @@ from orchestrator.config.loading import as_dict, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.versions import VERSION
-from orchestrator.migrations.setting_names import RETIRED
+from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.founding import genesis_of
@@ -224,7 +224,7 @@ def test_a_report_has_all_fields_of_the_release(release: Path) -> None:
     Report("fixture", config=as_dict(load("run.yaml"))).write(release)
     now = json.loads((release / "report.json").read_text())
     for part in ("config", "versions"):
-        assert dict(flat(then[part])).keys() - RETIRED.keys() <= dict(flat(now[part])).keys()
+        assert {NEW_NAMES.get(key, key) for key, _ in flat(then[part])} - RETIRED.keys() <= dict(flat(now[part])).keys()
     assert then.keys() <= now.keys() and then["totals"].keys() <= now["totals"].keys()
 
 

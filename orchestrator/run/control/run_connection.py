@@ -134,11 +134,11 @@ class RunConnection:
         return {name: address for name, address in self._ask_all("listen_in_lan", ANSWER_S).items() if address}
 
     def _ask_all(self, method: str, timeout_s: float) -> dict[str, Any]:
-        """Return name -> answer of those that answer in time. Participants of an older release may lack the method."""
+        """Return name -> answer of those that answer in time."""
         import ray
 
         actors = self.actors().items()
-        names = {getattr(actor, method).remote(): name for name, actor in actors if hasattr(actor, method)}
+        names = {getattr(actor, method).remote(): name for name, actor in actors}
         answers = {}
         for call in ray.wait(list(names), num_returns=len(names), timeout=timeout_s)[0] if names else ():
             with contextlib.suppress(ray.exceptions.RayError):
@@ -184,8 +184,7 @@ def _is_mesh_actor(path: str, run_id: str) -> bool:
 
 def is_other_owner(ca_pem: bytes, status: MeshStatus | None) -> bool:
     """Whether a run is known to have another authority than this one."""
-    authority = getattr(status, "authority", "")  # participants of earlier releases do not say
-    return bool(authority) and authority != authority_id(ca_pem)
+    return status is not None and bool(status.authority) and status.authority != authority_id(ca_pem)
 
 
 def load_owner(run_id: str, folder: str, what: str, status: MeshStatus | None = None) -> Owner:

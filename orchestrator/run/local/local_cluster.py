@@ -397,7 +397,7 @@ def _wait_for_participants(terminated: threading.Event) -> None:
                 for call in calls:
                     with contextlib.suppress(ray.exceptions.RayError):  # it has ended, or does not answer
                         seconds = ray.get(call, timeout=max(0.1, asked_at + EXIT_TIMEOUT_S - time.monotonic()))
-                        deadline = max(deadline, asked_at + (seconds or 0.0))  # an earlier release names none
+                        deadline = max(deadline, asked_at + seconds)
 
 
 if __name__ == "__main__":

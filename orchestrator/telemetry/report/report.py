@@ -29,7 +29,6 @@ from orchestrator.environment.installation.versions import versions
 from orchestrator.environment.output.evaluations import read_figures
 from orchestrator.environment.output.files import Journal, dump, plain, write_atomic
 from orchestrator.environment.output.shareable import shareable_report
-from orchestrator.migrations.setting_names import with_old_names
 from orchestrator.telemetry.format.changes import ShownChange, shown_changes
 from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.incidents.log import IncidentLog
@@ -467,5 +466,5 @@ class Report:
         self._evaluations = [vars(figure) for figure in read_figures(Path(folder))]
         self._history = self._history or read_history(Path(folder))
         document = self.to_dict()
-        write_atomic(Path(folder) / "report.json", dump(document | {"config": with_old_names(document["config"])}))
+        write_atomic(Path(folder) / "report.json", dump(document))
         write_atomic(Path(folder) / "report.html", render_page(document))

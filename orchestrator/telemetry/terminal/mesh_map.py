@@ -178,8 +178,6 @@ def _without_usual_refusals(status: MeshStatus) -> MeshStatus:
 def status_json(status: MeshStatus) -> dict[str, Any]:
     """Return the status as plain values for `--json`."""
     clean: dict[str, Any] = plain(asdict(status))
-    for vote in clean["votes"]:
-        vote["life"] = vote["generation"]  # its old name
     return clean | {"waiting": waiting_for(status)}
 
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
+from pydantic import TypeAdapter
 
 from actors.interface.serve_config import ServeConfig
 from actors.keeping.listing import HANDED_OVER, LEAVING
@@ -15,8 +16,8 @@ from actors.transport.security.identity import Identity
 from checkpoint.admissions import Applicant
 from checkpoint.format.holdings import Holding
 from checkpoint.load import load_first_keys, load_keys, load_manifest
-from checkpoint.sealing import resealing
-from checkpoint.sealing.charter import followed, machine_code, post_consent, stored_charters
+from checkpoint.sealing import mailbox, resealing
+from checkpoint.sealing.charter import CHARTER, CONSENT, Charter, followed, machine_code, stored_charters
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.holding_marks import marks_of, write_marks
 from checkpoint.storage.store import Store
@@ -37,6 +38,17 @@ from tests.orchestrator.club.homes import Machines, copy_kept_files
 from tests.releases.clubs import PEOPLE, state_home
 
 pytestmark = [pytest.mark.connected, pytest.mark.slow]
+
+
+def post_consent(store, charter, trustee):
+    """Sign a proposal as release 0.6.0 did."""
+    bare = TypeAdapter(Charter).dump_json(replace(charter, signatures=()), exclude={"removed", "entry", "ballot"})
+    consent = {"charter": charter.digest, "trustee": str(trustee.public), "signature": trustee.sign(charter.text).hex()}
+    documents = [
+        (CHARTER, mailbox.document("charter", {"charter": bare.hex()})),
+        (CONSENT, mailbox.document("consent", consent)),
+    ]
+    mailbox.post(store, mailbox.run_folder(charter.training), documents)
 
 
 def rules(homes, name):
