@@ -25,8 +25,8 @@ class CheckpointSettings:
     """Where a run writes checkpoints, which ones it keeps, and from which one it resumes."""
 
     url: str = ""
-    """Folder for checkpoints: a path, or a bucket (s3://, gs://, az://). Each stage needs a participant that
-    can access it. Empty: a folder of this run in `models/` of telemetry.output; a club uses its members' disks."""
+    """A folder or a bucket (s3://, gs://, az://) for checkpoints. Each stage needs a participant that can access it.
+    Empty: a folder in `models/` of telemetry.output; a club uses its members' disks."""
     interval: Annotated[int, Interval(ge=1, le=1_000_000_000), Unit("commits")] = 50
     """Commits until the next checkpoint is due. The default adapts to averaging.interval and keep_every_n."""
     keep_last: Annotated[int, Interval(ge=1, le=1_000_000)] = 3
@@ -36,8 +36,8 @@ class CheckpointSettings:
     keep_hours: Annotated[float, Interval(ge=0, le=1_000_000), Unit("hours")] = 0.0
     """How long keep_every_n keeps a checkpoint; 0: for ever."""
     resume: str = ""
-    """Resume from a checkpoint in this folder. It supplies the settings that you do not name. Empty: a run without an
-    invitation continues the same training if it is unfinished in `url`."""
+    """Resume from a checkpoint in this folder, which supplies the settings that you do not name. Empty: a run without
+    an invitation continues its unfinished training in `url`."""
     resume_commit: Annotated[int, Interval(ge=0, le=1_000_000_000)] | None = None
     """Resume from the checkpoint of this commit. Empty: the newest good one."""
     resume_timeline: Annotated[int, Interval(ge=0, le=MAX_TIMELINE)] | None = None
@@ -46,14 +46,12 @@ class CheckpointSettings:
     """After resuming, leave out the samples of this many steps, for example after a divergence."""
     trustees: list[str] = field(default_factory=list)
     """Seal the checkpoints for these trustees: public keys from `tessera trustee key`, or names of keys that this
-    machine makes and keeps; `owner` is yours. Empty: a club's first members, a resumed run's trustees, or the
-    owner of an invitation or an open run. Other runs stay plain."""
+    machine makes; `owner` is yours. Empty: a club's first members, a resumed run's trustees, or the owner of an
+    invitation or an open run. Other runs stay plain."""
     threshold: Annotated[int, Interval(ge=0, le=MAX_TRUSTEES)] = 0
-    """Trustees needed to open a checkpoint. 0: more than half of them, but a resumed run may keep its earlier
-    threshold."""
+    """Trustees needed to open a checkpoint. 0: more than half, or a resumed run's earlier threshold."""
     trustee_timeout_s: Annotated[float, Interval(ge=1, le=3000), Unit("seconds")] = 600.0
-    """How long a participant waits for the trustees. Then a resume fails; a rollback warns, and asks again. A club
-    keeps waiting."""
+    """How long a resume waits for the trustees before it fails. A rollback and a club keep waiting."""
 
     @property
     def is_sealed(self) -> bool:

@@ -27,7 +27,7 @@ class ModelSettings:
     preset: PresetName = "tiny-1.5m"
     """Named model size. The settings below start from it."""
     vocab_size: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
-    """Number of token ids of a new model; must match the tokenizer. 0: that of the tokenizer."""
+    """Number of token ids of a new model. 0: that of the tokenizer."""
     hidden_size: Annotated[int, Interval(ge=1, le=1_000_000)] = 128
     """Size of the residual stream, D."""
     num_layers: Annotated[int, Interval(ge=1, le=1_000)] = 8
@@ -43,24 +43,22 @@ class ModelSettings:
     norm_eps: Annotated[float, Interval(ge=1e-12, le=0.1)] = 1e-5
     """Added to the mean square in RMSNorm."""
     dtype: Literal["fp32", "bf16"] = "fp32"
-    """Type of parameters and activations, unless `local.dtype` sets another. With bf16, the optimizer keeps fp32 master
+    """Type of parameters and activations, unless `local.dtype` sets another. The optimizer keeps fp32 master
     weights."""
     pretrained: str = ""
-    """Start from this model: a name on the Hugging Face Hub or a folder, with safetensors of a causal language model
-    that transformers knows. It decides the sizes, and is the default of `data.tokenizer`. Empty: random values."""
+    """Start from this causal language model: a name on the Hugging Face Hub, or a folder with safetensors. It decides
+    the sizes, and is the default of `data.tokenizer`. Empty: random values."""
     revision: str = ""
-    """Branch, tag or commit of `pretrained` on the Hub. Empty: `main`. The launcher replaces it by the commit."""
+    """Branch, tag or commit of `pretrained` on the Hub. Empty: `main`."""
     lora_rank: Annotated[int, Interval(ge=0, le=4096)] = 0
     """Freeze the pretrained weights, and train LoRA adapters of this rank. 0: train all weights."""
     lora_alpha: Annotated[float, Interval(gt=0, le=100_000)] = 8.0
-    """An adapter's output is multiplied by lora_alpha / lora_rank, as in peft. A training takes twice the rank."""
+    """An adapter's output is multiplied by lora_alpha / lora_rank. Training takes twice the rank by default."""
     lora_targets: list[str] = field(default_factory=lambda: ["q_proj", "v_proj"], hash=False)
-    """The matrices of each block that get an adapter, as in peft: of q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj
-    and down_proj, or `all-linear` for all of them. Other architectures may have other names; a training takes
-    `all-linear` by default."""
+    """The matrices that get an adapter, by peft's names: q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj and
+    down_proj in a Llama. Training takes `all-linear` by default."""
     family: Literal["llama", "mistral", "qwen2", "qwen3"] = "llama"
-    """`qwen2` has biases of queries, keys and values. `qwen3` has norms of each head's queries and keys (QK-norm),
-    which bound the attention logits."""
+    """`qwen2` has biases of queries, keys and values. `qwen3` has QK-norm, which bounds the attention logits."""
     head_dim: Annotated[int, Interval(ge=0, le=100_000)] = 0
     """Size of an attention head. 0: hidden_size / num_heads."""
     rope_scaling: Literal["none", "linear", "llama3", "yarn"] = "none"
@@ -68,49 +66,45 @@ class ModelSettings:
     rope_factor: Annotated[float, Interval(ge=1, le=1e6)] = 1.0
     """How far they are stretched."""
     rope_original_positions: Annotated[int, Interval(ge=1, le=1_000_000_000)] = 8192
-    """`llama3`, `yarn`: length of the texts before that. Unless it is given, that of the pretrained model or of the
-    resumed checkpoint."""
+    """`llama3`, `yarn`: the context before stretching. The default is that of the pretrained model or the resumed
+    checkpoint."""
     rope_low_freq_factor: Annotated[float, Interval(gt=0, le=1e6)] = 1.0
     """`llama3`: frequencies with fewer turns within the original positions are stretched in full."""
     rope_high_freq_factor: Annotated[float, Interval(gt=0, le=1e6)] = 4.0
     """`llama3`: those with more turns are not stretched."""
     max_positions: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
-    """From `pretrained` or a checkpoint: length of the longest text that the model is made for."""
+    """The longest text that the model is made for. `pretrained` or a checkpoint sets it."""
     sliding_window: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
-    """From `pretrained`, with the built-in decoder: how many tokens its attention sees, 0 for all. `train.seq_len`
-    cannot be larger."""
+    """How many tokens attention sees; 0 for all. `pretrained` sets it, and `train.seq_len` cannot be larger."""
     tie_embeddings: bool = False
-    """From `pretrained`: its head is its embedding. With LoRA they stay equal, except for `trained_tokens`; else they
-    are trained apart."""
+    """Whether the head of `pretrained` is its embedding. Full fine-tuning and `trained_tokens` train them apart."""
     pad_token_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
-    """From `pretrained`: the token whose embedding gets no gradient, as in transformers. -1: none."""
+    """The token whose embedding gets no gradient; -1 for none. `pretrained` sets it."""
     block: str = ""
     """Name of a custom decoder block, installed or registered. Empty: that of `family`."""
     block_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of its class."""
     frozen: FrozenType = "model"
-    """How LoRA's frozen weights are held. `model`: in the type that a shard computes with. `bf16` takes 2 bytes a
-    parameter, `int8` 1.06, `int6` 0.81, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not
-    quantised. `published` keeps the format of a model in FP8, MXFP4 or compressed-tensors, and is the default for
-    one."""
+    """How LoRA's frozen weights are held. `model`: in the compute type. `bf16` takes 2 bytes per parameter, `int8`
+    1.06, `int6` 0.81, and `nf4` 0.56 (QLoRA; needs the extra `nf4`). A model in FP8, MXFP4 or compressed-tensors keeps
+    its format by default: `published`."""
     lora_dropout: Annotated[float, Interval(ge=0, le=0.9)] = 0.0
-    """Dropout probability of an adapter's inputs, as in peft."""
+    """Dropout probability of an adapter's inputs."""
     trained_tokens: list[Annotated[int, Interval(ge=0, le=10_000_000)]] = field(default_factory=list, hash=False)
-    """With LoRA: the ids of tokens whose rows of the embedding and the head are trained, too. A new run adds the
-    special tokens that the data teach and the model has never learned."""
+    """With LoRA: token ids whose rows of the embedding and the head are trained, too. A new run adds the data's special
+    tokens that the model has never learned."""
     adapter: str = ""
-    """Continue this LoRA adapter of peft: a folder, or a name on the Hub. It decides the rank, the scale and the
-    targets. An adapter in `pretrained` sets it, and names its base model itself. Each machine needs it, unless the run
-    resumes."""
+    """Continue this LoRA adapter of peft: a folder, or a name on the Hub. It decides rank, scale and targets. Each
+    machine needs it, unless the run resumes."""
     implementation: Literal["auto", "transformers"] = "auto"
-    """What computes a pretrained model. `auto`: Tessera's built-in decoder if it has the architecture, and else the
-    modules of transformers. `transformers`: always those."""
+    """What computes a pretrained model. `auto` prefers the built-in decoder, and `transformers` always uses that
+    library's modules."""
     mask_documents: bool = False
-    """In training and validation, a token of plain text attends only to its own document, which begins at the last
-    end-of-text token. It needs the built-in decoder and `next-token`. For conversations, see `data.packing`."""
+    """A token of plain text attends only to its own document. It needs the built-in decoder and `next-token`. For
+    conversations, see `data.packing`."""
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
-    """The token id at which `mask_documents` divides a text. It also ends what the model writes. -1: the token in
-    which the documents end, which usually is the tokenizer's end-of-text token."""
+    """The token id at which `mask_documents` divides a text, and generation ends. -1: the token in which the documents
+    end."""
 
     @property
     def head_size(self) -> int:
@@ -217,11 +211,10 @@ class OptimizerSettings:
     """The optimizer and its learning rate schedule."""
 
     name: str = "adamw"
-    """`adamw`, `sgd`, `muon`, or the name of a custom optimizer. `muon` is Muon for the matrices of the decoder blocks,
-    and AdamW for embedding, head and norms."""
+    """`adamw`, `sgd`, `muon`, or the name of a custom optimizer. `muon` uses AdamW for embedding, head and norms."""
     lr: Annotated[float, Interval(ge=0, le=100)] = 3e-3
-    """Peak learning rate. Muon's updates are scaled to suit AdamW's rate. With model.pretrained, the default is 2e-5,
-    and 2e-4 with LoRA; with train.objective=dpo it is a tenth of that."""
+    """Peak learning rate, on AdamW's scale also for Muon. With model.pretrained, the default is 2e-5, and 2e-4 with
+    LoRA; `dpo` takes a tenth of that."""
     beta1: Annotated[float, Interval(ge=0, lt=1)] = 0.9
     """Decay rate of AdamW's first moment."""
     beta2: Annotated[float, Interval(ge=0, lt=1)] = 0.95
@@ -229,31 +222,30 @@ class OptimizerSettings:
     eps: Annotated[float, Interval(ge=1e-30, le=1)] = 1e-8
     """Added to AdamW's denominator."""
     weight_decay: Annotated[float, Interval(ge=0, le=100)] = 0.1
-    """Weight decay of matrices; vectors (norms) do not decay. SGD adds it to the gradient, AdamW and Muon do not."""
+    """Weight decay of matrices; norms do not decay. Only SGD adds it to the gradient."""
     momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.0
     """SGD momentum."""
     muon_momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.95
     """Decay rate of Muon's momentum."""
     max_grad_norm: Annotated[float, Interval(ge=0, le=1e9)] = 1.0
-    """Gradients are clipped to this global norm over all stages; 0 disables clipping. With local steps, each stage is
-    clipped alone, to max_grad_norm / sqrt(stages)."""
+    """Gradients are clipped to this global norm; 0 disables that. With local steps, each stage is clipped to
+    max_grad_norm / sqrt(stages)."""
     schedule: Literal["cosine", "constant", "wsd"] = "cosine"
-    """Learning rate after the warm-up: `constant`; `cosine` down to min_lr_ratio at the last step; or `wsd` (warm-up,
-    stable, decay), which is constant until decay_start and then falls linearly to the same."""
+    """Learning rate after the warm-up: `constant`; `cosine` down to min_lr_ratio; or `wsd`, which is constant until
+    decay_start and then falls linearly."""
     warmup_steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 10
     """Steps of linear warm-up. With model.pretrained, the default is a twentieth of train.steps, at most 100."""
     min_lr_ratio: Annotated[float, Interval(ge=0, le=1)] = 0.1
-    """Learning rate after the decay, relative to the peak. With 0, the rate decays to zero."""
+    """Learning rate after the decay, relative to the peak."""
     schedule_start: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
-    """The updates before the schedule begins. To warm up and decay anew after a resume, set it to the updates of the
-    checkpoint. `tessera host --continue` does so."""
+    """The updates before the schedule begins. To warm up anew after a resume, set it to those of the checkpoint."""
     decay_start: Annotated[int, Interval(ge=0, le=1_000_000_000)] | None = None
     """`wsd`: the updates before the decay. Empty: nine tenths of the schedule. `tessera set` also takes `now`."""
     decay_embeddings: bool = True
-    """Whether weight_decay applies to the token embedding. This does not affect the head."""
+    """Whether weight_decay applies to the token embedding."""
     embedding_lr_ratio: Annotated[float, Interval(gt=0, le=1_000)] = 1.0
-    """Learning rate of the token embedding, relative to `lr`. With the root of the hidden size, a new embedding learns
-    about as fast as the other matrices."""
+    """Learning rate of the token embedding, relative to `lr`. The square root of the hidden size suits a new
+    embedding."""
     options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of a custom optimizer."""
 
@@ -276,26 +268,22 @@ class AveragingSettings:
     """How often the replicas of a stage average, and how exactly."""
 
     interval: Annotated[int, Interval(ge=1, le=1_000)] = 1
-    """Steps of a full round. 1: replicas average their gradients in every step. Above 1, each takes up to this many
-    steps on its own microbatches, and then they average their weights (DiLoCo). That sends far fewer bytes, but the
-    model needs more tokens."""
+    """Steps of a round. 1: replicas average their gradients in every step. Above 1, they take local steps and average
+    their weights, as in DiLoCo. That needs far less bandwidth, but more tokens."""
     bits: Annotated[int, Interval(ge=2, le=32)] = 32
     """Bits of each value when replicas average: 32, 16, 8, 4 or 2."""
     outer_lr: Annotated[float, Interval(gt=0, le=10)] = 0.6
-    """With an interval above 1: learning rate of the outer step that ends a round. Rounds shorter than both the
-    interval and 16 steps are nearer to the plain mean of the weights, which has rate 1 and no momentum. A new
-    model's default is 0.8 with AdamW or Muon."""
+    """Learning rate of the outer step that ends a round of local steps. Short rounds stay nearer to the plain mean. A
+    new model's default is 0.8 with AdamW or Muon."""
     outer_momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.65
     """Momentum of that step, with `nesterov`."""
     growth: Annotated[float, Interval(ge=0, le=1_000)] = 0.0625
-    """Keeps rounds short while the loss falls fast: a round's length is at most 1 plus this fraction of the steps
-    before it. 0: no such limit."""
+    """Keeps early rounds short: a round has at most 1 plus this fraction of the steps before it. 0: no limit."""
     flowing: bool = False
-    """Inner steps overlap, a contributor's late work is dropped, and parts of the average are clipped. It applies to
-    open runs with an interval above 1 that reserve their last stage, without `consensus.liars` or preference pairs,
-    and is their default. All other runs count each microbatch exactly once."""
+    """Local steps overlap, late work is dropped, and the average is clipped. It applies by default to open runs with
+    local steps that reserve their last stage, without `consensus.liars` or `dpo`."""
     outer_optimizer: str = "nesterov"
-    """With an interval above 1: the optimizer whose step ends a round. `nesterov`, or the name of a custom one."""
+    """The optimizer of the outer step: `nesterov`, or the name of a custom one."""
     outer_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of a custom outer optimizer."""
 
@@ -340,36 +328,34 @@ class CodecSettings:
     """How activations and their gradients travel between stages."""
 
     name: str = "dense"
-    """`dense`: all values, exactly. `quantized`: as integers of 8 or 4 bits, the default with mesh.profile=wan.
-    `transform`: far fewer bytes; above 6x, the boundaries become a part of a new model. Other names are custom codecs.
-    Without a name, `ratio`, `bits`, `forward`, `backward`, `block_size` or `dtype` selects the codec that uses
-    it."""
+    """`dense` sends all values exactly. `quantized` sends 8 or 4 bits, and is the default with mesh.profile=wan.
+    `transform` sends far fewer bytes; above 6x, it becomes a part of a new model. Other names are custom codecs.
+    Without a name, `ratio`, `bits`, `forward`, `backward`, `block_size` or `dtype` selects the codec that uses it."""
     forward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of activations. int4 needs about half the bytes, but the model learns less from each token."""
     backward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of gradients."""
     block_size: Annotated[int, Interval(ge=8, le=65_536)] = 64
-    """`quantized`: the most neighbouring values that share a range and an offset, 3 bytes together. Smaller blocks are
-    more accurate."""
+    """`quantized`: the most values that share 3 bytes of range and offset. Smaller blocks are more accurate."""
     ratio: Annotated[float, Interval(ge=4, le=1000)] = 16.0
-    """`transform`: how many times fewer bytes than with bf16, in both directions together. With model.pretrained, the
-    default is 4; more needs a calibration, which the run does by itself, and 8 is the most."""
+    """`transform`: how many times fewer bytes than with bf16. With model.pretrained, the default is 4, and the run
+    calibrates for up to 8."""
     dtype: Literal["model", "fp32", "bf16"] = "model"
     """`dense`: type of the values sent. `model`: that of model.dtype."""
     overrides: list[CodecOverride] = field(default_factory=list, hash=False)
-    """Other values for single boundaries, such as a slow one. Later entries override earlier ones."""
+    """Other values for single boundaries. Later entries win."""
     calibration_tokens: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
-    """`transform` above 4x with model.pretrained: tokens of the run's data from which the codec learns before the first
-    update, in up to 256 steps on top of train.steps. 0: 16 times the hidden size."""
+    """The tokens on which a pretrained model's codec calibrates, in up to 256 further steps. 0: 16 times the hidden
+    size."""
     bits: Annotated[float, Interval(ge=0, le=8)] = 0.0
-    """`transform` with model.pretrained: bits of a value in each direction, from 3 to 8, in the place of `ratio` and
-    without a calibration. It is meant for two stages, and the planner chooses no more. 0: `ratio` decides."""
+    """`transform` with model.pretrained and two stages: bits per value, from 3 to 8, without a calibration. 0: `ratio`
+    decides."""
     rotate: bool = False
-    """`transform` for a new model, up to 6x: activations are rotated before they are rounded, and gradients get
-    half of the bits. The model learns more from the same bytes."""
+    """`transform` for a new model, up to 6x: rotate activations before rounding, so that the model learns more from the
+    same bytes."""
     predicted_ids: Annotated[int, Interval(ge=0, le=65_536)] | None = None
-    """`transform` for a new model, up to 6x: token ids below this have a prediction of their own, which makes
-    their rounding more accurate. Empty: 1,024."""
+    """`transform` for a new model, up to 6x: token ids below this are rounded more accurately, by a prediction of their
+    own. Empty: 1,024."""
     options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of a custom codec."""
 
@@ -412,41 +398,37 @@ class LayoutSettings:
     """Pipeline stages and their replicas. All participants of a run share these settings."""
 
     stages: Annotated[int, Interval(ge=1, le=1_000)] = 4
-    """Pipeline stages; each is a contiguous range of layers. By default, `tessera host` chooses."""
+    """Pipeline stages, each a range of layers. By default, `tessera host` chooses."""
     layers_per_stage: list[Annotated[int, Interval(ge=1, le=1_000)]] = field(default_factory=list)
-    """The layers of each stage, for participants of different speed or memory: `[1, 4, 3]`. Empty: the largest stage is
-    as small as possible, unless `tessera host` chooses. `tessera plan` finds good numbers."""
+    """The layers of each stage, such as `[1, 4, 3]`. Empty: the largest stage is as small as possible. `tessera plan`
+    finds good numbers."""
     replicas: Annotated[int, Interval(ge=1, le=1_000)] = 2
     """The replicas that each stage needs to start."""
     spares: Annotated[int, Interval(ge=0, le=1_000)] = 0
-    """Standby participants that the launcher starts for each stage. They follow its state without training, and take
-    over when all its replicas have failed. Clubs and invited runs ignore it."""
+    """Standby participants for each stage, which follow its state and take over when all its replicas have failed.
+    Clubs and invited runs ignore it."""
     rebalance: bool = True
     """Move replicas from stages with spare throughput to stages that limit the run."""
     max_model_share: Annotated[float, Interval(gt=0, le=1)] = 0.5
-    """Largest share of the model's parameters that one participant or group may hold, in all its stages together.
-    A site that starts with more only gets a warning. It has no effect with one stage. On your own machines, the
-    default admits the largest stage."""
+    """Largest share of a split model that one participant or group may hold. A site that starts with more only gets a
+    warning. On your own machines, the default admits the largest stage."""
     group_sites: bool = True
     """The participants of one site have one share together. `false`: each has its own, unless `--site` groups
     them."""
     guests_choose_stage: bool = False
     """Let guests choose among their allowed stages, by asking or by having memory for only one."""
     reserved_stages: list[Annotated[int, Interval(ge=-1_000, le=1_000)]] = field(default_factory=list)
-    """Stages that only founders get; -1 is the last one. With any, the run is open: `tessera ticket --public` lets
-    strangers join as contributors, which never vote."""
+    """Stages that only founders get; -1 is the last one. With any, the run is open to strangers."""
     holders: Annotated[int, Interval(ge=0, le=1_000)] = 0
-    """Founders that the launcher starts on the CPU for each stage that is not reserved, beside its replicas. They keep
-    its state, write its checkpoints and feed newcomers, and train only if nobody else can. With 2, an open run's
-    default, it goes on while one is off. It has no effect in a closed run."""
+    """In an open run: founders on the CPU that keep each unreserved stage's state, and train only if nobody else can.
+    The default there is 2, so that one may be off."""
     majority_cuts: bool = False
-    """Labs that found a club in advance get a cut for each majority of them, and train with whoever has cards."""
+    """Labs that found a club in advance get a cut for each majority of them, and train with whoever has GPUs."""
     lost_lab_wait_s: Annotated[float, Interval(ge=0, le=100_000_000), Unit("s")] = 3600.0
-    """With `majority_cuts`, how long the others wait for a lab that has gone before its newest steps were in a
-    checkpoint. They then give those steps up."""
+    """With `majority_cuts`, how long the others wait for a lost lab before they give up its unsaved steps."""
     max_replicas: Annotated[int, Interval(ge=0, le=1_000)] = 0
-    """On a Ray cluster, the run grows to `stages` times this many participants as nodes come, and asks the autoscaler
-    for them. Newcomers go to the slowest stage. 0: it only replaces those that it loses."""
+    """On a Ray cluster, the run grows to `stages` times this many participants, and asks the autoscaler for nodes. 0:
+    it only replaces those that it loses."""
 
     @property
     def has_holders(self) -> bool:

@@ -59,53 +59,45 @@ class LocalConfig:
     """The devices inside a participant. Even replicas of one stage may differ in them."""
 
     data_parallel: Ranks = 1
-    """Data parallel ranks of one participant. They split each microbatch, and the optimizer state according to
-    zero_stage."""
+    """Data parallel ranks of one participant. They split each microbatch."""
     tensor_parallel: Ranks = 1
-    """Tensor parallel ranks of one participant. They split each layer, by attention heads and feed-forward columns. A
-    participant uses data_parallel x tensor_parallel devices."""
+    """Tensor parallel ranks of one participant. They split each layer. A participant uses data_parallel x
+    tensor_parallel devices."""
     tensor_shares: list[Share] = field(default_factory=list)
-    """Relative sizes of the tensor parallel ranks, for devices of different speed or memory. With [2, 1], the first one
-    gets about twice as many heads and columns as the second. A rank without a number has 1. If empty, dissimilar GPUs
-    train with parts that follow their speed."""
+    """Relative sizes of the tensor parallel ranks, such as `[2, 1]`; a missing number is 1. Empty: they follow the
+    speeds of dissimilar GPUs."""
     sequence_parallel: bool = False
-    """Tensor parallel ranks also share norms and the residual stream: each computes some of the tokens there, which
-    takes less memory."""
+    """Tensor parallel ranks also split norms and the residual stream by tokens, which takes less memory."""
     zero_stage: ZeroStage = 1
-    """DeepSpeed ZeRO stage: what the data parallel ranks split. 0: nothing; 1: the optimizer state; 2: also gradients;
-    3: also parameters, only of the built-in decoder. With bf16, it is at least 2."""
+    """DeepSpeed's ZeRO stage. Data parallel ranks split nothing (0), the optimizer state (1), also gradients (2), or
+    also the built-in decoder's parameters (3). With bf16, it is at least 2."""
     device: DeviceKind = "auto"
-    """Where shards compute. `auto`: on a GPU where Ray has one; if torch cannot use it, that is an error. `cuda` means
-    NVIDIA's and AMD's cards. Apple's GPU is used only with `mps`."""
+    """Where shards compute. `auto`: on a GPU where Ray has one. `cuda` means NVIDIA's and AMD's GPUs. Apple's is used
+    only with `mps`."""
     threads: Threads = 1
     """torch threads of one shard on the CPU. By default, `tessera host` and `join` may take more."""
     dtype: ComputeType = "model"
-    """Type that shards compute with. `model`: that of model.dtype. `auto`: bf16 on newer GPUs, such as RTX 30, A100 or
-    Apple's, and on processors that are much faster in it, to serve a wide model or to tune it with LoRA; else fp32. The
-    optimizer always updates fp32 weights, so participants of both types can train together."""
+    """Type that shards compute with. `model`: that of model.dtype. `auto`: bf16 on newer GPUs and some CPUs, else fp32.
+    Participants of both types can train together."""
     offload: OffloadPlace = "none"
-    """Where the optimizer's state is. `none`: on the device; `cpu`: in the machine's memory; `disk`: in files.
-    Offloading needs zero_stage=1 or more. With 3, it also moves idle parameters to the machine's memory."""
+    """Where the optimizer's state is: `none` for the device, `cpu` or `disk`. Offloading needs zero_stage=1 or more.
+    With 3, it also moves idle parameters to main memory."""
     offload_dir: str = ""
-    """Folder for offload=disk, best on a fast local disk. If empty, the participant's own folder."""
+    """Folder for offload=disk. Empty: the participant's own."""
     activation_checkpointing: Switch = False
-    """Recompute activations inside blocks in the backward pass: less memory, more compute. `auto`: a GPU recomputes
-    only the blocks for which it has no room; a CPU, a Mac or a shared GPU recomputes all. A run that would not fit
-    otherwise turns it on by itself."""
+    """Recompute activations in the backward pass, to save memory. `auto`: a GPU of its own recomputes only what does
+    not fit, and other devices all. A run that would not fit otherwise turns it on."""
     compile: Switch = False
-    """Compile the blocks with torch.compile, which needs a C++ compiler. `true`: the training waits for that. `auto`:
-    only the built-in decoder, and only on `cuda`. That trains meanwhile, and then keeps the compiled parts that are
-    faster."""
+    """Compile the blocks with torch.compile, which needs a C++ compiler. `auto` compiles the built-in decoder on `cuda`
+    while it trains, and keeps what is faster."""
     deepspeed: dict[str, Any] = field(default_factory=dict)
-    """More settings for DeepSpeed, as in its config file, such as {zero_optimization:
-    {stage3_max_live_parameters: 1e8}}. Those of its own backward pass and step have no effect."""
+    """More settings for DeepSpeed, as in its config file. Those of its backward pass and step have no effect."""
     ignore_memory_estimate: bool = False
     """Start although a device's memory seems too small for its stage."""
     overrides: list[LocalOverride] = field(default_factory=list)
-    """Other devices for single participants or stages. Later entries override earlier ones."""
+    """Other devices for single participants or stages. Later entries win."""
     kept_microbatches: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
-    """How many microbatches in flight keep their activations; 0 for all. The others repeat their forward pass. A
-    contributor's machine chooses this by its memory."""
+    """How many microbatches in flight keep their activations; 0 for all. The others repeat their forward pass."""
 
     @property
     def world_size(self) -> int:

@@ -46,67 +46,61 @@ class TrainSettings:
     """Size and number of the steps. With `seq_len=auto`, `steps=auto` and `epochs`, the data decide them."""
 
     steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 100
-    """Optimizer updates of the whole model. `auto`: two passes over the data, or one with `objective=teach`, which
-    can stop early once the new rows are learned. It plans at least 20 steps, and is a pretrained model's default."""
+    """Optimizer updates. `auto`, a pretrained model's default, plans two passes over the data and at least 20 steps.
+    With `teach` it plans one pass, and can stop early."""
     num_microbatches: Annotated[int, Interval(ge=1, le=100_000)] = 16
     """Microbatches of one step; 4 by default for a pretrained model."""
     microbatch_size: Annotated[int, Interval(ge=1, le=100_000)] = 8
     """Sequences of one microbatch, B; 2 by default for a pretrained model."""
     seq_len: Annotated[int, Interval(ge=2, le=10_000_000), Unit("tokens")] = 128
-    """Tokens of one sequence, T. `auto`, the default for conversations and for a pretrained model: those of the longest
-    conversation, up to the model's context."""
+    """Tokens of one sequence, T. `auto`, the default for conversations and pretrained models, fits the longest
+    conversation within the model's context."""
     seed: Annotated[int, Interval(ge=-(10**18), le=10**18)] = 0
     """Seeds the initial values and the order of the data."""
     max_in_flight: Annotated[int, Interval(ge=0, le=100_000)] = 0
-    """Microbatches that one origin keeps in flight; bounds what each stage stashes. 0: twice the number of stages,
+    """Microbatches that one origin keeps in flight, which bounds the activations that stages hold. 0: twice the stages,
     or no limit with `gpipe`."""
     schedule: ScheduleName = ScheduleName.ONE_F_ONE_B
-    """Order in which stages compute. `1f1b` computes backward passes first; `gpipe` computes forward passes first, and
-    may need memory for all microbatches. `zero-bubble` can fill waiting time with weight gradients, but not with
-    `local.activation_checkpointing`."""
+    """`1f1b` computes backward passes first. `gpipe` computes forward passes first, which takes more memory.
+    `zero-bubble` fills waiting time with weight gradients, but not with `local.activation_checkpointing`."""
     validate_every: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("steps")] = 25
     """Validate before every n-th step, or before its round, and after the last step. 0: never."""
     validation_microbatches: Annotated[int, Interval(ge=1, le=100_000)] = 8
-    """Microbatches of one validation. `teach` rounds them up, so that all of its sets get as many."""
+    """Microbatches of one validation; `teach` rounds them up."""
     local_snapshot_interval: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("commits")] = 10
-    """Steps between the regular snapshots that each participant writes to its disk, never within a round. It keeps the
-    newest three. 0: none, except on holders. Above 0, founders of a run with holders write one in every round."""
+    """Steps between the snapshots that each participant writes to its disk. It keeps the newest three. 0: none, except
+    on holders. Above 0, founders of a run with holders write one in every round."""
     on_stage_lost: LostStagePolicy = LostStagePolicy.WAIT
-    """When all participants of a stage are lost: `wait` until the run can return to a commit of which every stage has a
-    snapshot; `spare` is the same, for runs with layout.spares; `rollback`, the default of clubs and open runs,
-    usually to the newest checkpoint; `stop` to end the run."""
+    """When all participants of a stage are lost: `wait` until every stage has a snapshot of one commit; `spare` is the
+    same, with layout.spares; `rollback`, the default of clubs and open runs, usually to the newest checkpoint; `stop`
+    to end the run."""
     keep_best: bool = False
-    """Write a checkpoint at each validation, and keep the one with the lowest validation loss. `export`, `serve` and
-    `generate` then prefer it."""
+    """Write a checkpoint at each validation, and keep the best one. `export`, `serve` and `generate` then prefer it."""
     patience: Annotated[int, Interval(ge=0, le=1_000_000), Unit("validations")] = 0
-    """Stop early after `patience` x `validate_every` steps without a new lowest validation loss. It implies
-    `keep_best`, and an open run refuses it. 0: never."""
+    """Stop early after this many times `validate_every` steps without a better validation loss. It implies `keep_best`.
+    0: never."""
     objective: Literal["next-token", "dpo", "teach"] = "next-token"
-    """`teach` lets a new LoRA adapter learn up to 20 million tokens, replay `data.replay`, and stay close to the base
-    model on `data.ordinary`. Validations give a score for each. `dpo` is preference tuning on rows with a `chosen` and
-    a `rejected` answer. A pair takes two sequences of a microbatch. The model with which the run begins is the
-    reference; further steps at the start compute its scores."""
+    """`teach` lets a new LoRA adapter learn up to 20 million tokens and stay close to its base model. `dpo` is
+    preference tuning on rows with a `chosen` and a `rejected` answer, which take two sequences of a microbatch. The
+    starting model is the reference."""
     dpo_beta: Annotated[float, Interval(gt=0, le=1000)] = 0.1
     """`dpo`: the higher it is, the closer the model stays to the reference."""
     pairs: Annotated[int, Interval(ge=0, le=100_000_000)] = 0
-    """`dpo`: the pairs that are scored and trained on, at most. 0: as many as the steps take. A run that resumes on
-    the same data can only use those that were scored."""
+    """`dpo`: the most pairs that are scored and trained on, also after a resume on the same data. 0: as many as the
+    steps take."""
     epochs: Annotated[float, Interval(ge=0, le=1_000_000)] = 0.0
-    """Passes over the training data, which the start turns into steps. 0: use `steps`. With `teach`, one pass already
-    repeats the rows."""
+    """Passes over the training data. 0: use `steps`. With `teach`, one pass already repeats the rows."""
     max_spike_rollbacks: Annotated[int, Interval(ge=0, le=100)] = 0
-    """`next-token`: when the loss spikes, the run returns to its last checkpoint, if any, and continues with the
-    samples after the spike, at most this many times. After that it trains on, with a warning."""
+    """`next-token`: at most this many times, a loss spike returns the run to its last checkpoint, and skips the samples
+    up to the spike."""
     z_loss: Annotated[float, Interval(ge=0, le=1)] = 0.0
-    """`next-token`: the weight of an auxiliary loss against drifting logits, the square of their log-sum-exp. 0.0001 is
-    usual. It changes only the gradient, so reported losses stay the cross-entropy."""
+    """`next-token`: the weight of the z-loss against drifting logits; 0.0001 is usual. Reported losses do not include
+    it."""
     attention_logit_every: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("steps")] = 0
-    """Once in this many steps, each replica measures the largest attention logit of one microbatch, as
-    `max_attention_logit`. It needs the built-in decoder. 0: never."""
+    """Steps between measurements of `max_attention_logit`. It needs the built-in decoder. 0: never."""
     similar_questions: bool = False
-    """`teach`: also keep the model close to its base on the lesson's short questions, asked about other subjects, and
-    score whether the new answers leak into those. It is on by default, and needs `data.ordinary`. Turn it off to teach
-    a style or a task."""
+    """`teach`: also keep the model close to its base on similar questions about other subjects. It is on by default,
+    with `data.ordinary`. Turn it off to teach a style or a task."""
 
     @property
     def teaches(self) -> bool:

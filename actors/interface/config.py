@@ -15,35 +15,30 @@ class MeshSettings:
     """How participants reach each other, and which of them run at this site."""
 
     profile: Literal["local", "lan", "wan"] = "local"
-    """Network between participants; it sets their timeouts. Over the internet: wan, which also rounds activations to
-    8 bits by default. On a Ray cluster of several nodes, `local` counts as `lan`."""
+    """The network, which sets the timeouts. `wan` is for the internet. On a Ray cluster of several nodes, `local`
+    counts as `lan`."""
     listen: str = AUTO
-    """Host that participants bind, or host:port for a single one. `auto`: the address of their Ray node. By default a
-    simulation has 127.0.0.1, and after `tessera ticket` also the machine's address. With an invitation, a ticket or
-    `tessera host`, they usually bind all interfaces. An invitation also gives the port."""
+    """Host that participants bind, or host:port for a single one. `auto`: their Ray node's address, 127.0.0.1 in a
+    simulation, and usually all interfaces with other sites."""
     advertise: str = AUTO
-    """Host to which other participants connect, or host:port for a single one. `auto`: the address in the invitation or
-    in `--address`; without one the bound address, or that of the Ray node if all interfaces are bound. `none`: they
-    cannot connect to it, because a router is in between; it connects to them. By default, `tessera join` tests whether
-    they can."""
+    """Host to which others connect, or host:port for a single participant. `auto`: that of the invitation or
+    `--address`, else the bound one. `none`: it is behind a router, and only connects outwards."""
     invitation_dir: str = ""
-    """Folder made by `tessera invite`: roster, certificates and keys. Empty: the launcher makes them."""
+    """The folder that `tessera invite` has made."""
     participants: list[str] = field(default_factory=list)
     """With an invitation: names of this site's participants. Empty: all."""
     relay_mbps: Annotated[float, Interval(ge=0, le=1_000_000), Unit("Mbit/s")] = 1000.0
-    """What a participant here relays for others that are behind routers, in both directions together. They have equal
-    shares. It takes at most a quarter of `limits.up_mbps`. 0: nothing."""
+    """The bandwidth that a participant here relays for others, at most a quarter of `limits.up_mbps`. 0: none."""
     relay_gb_per_day: Annotated[float, Interval(ge=0, le=1_000_000), Unit("GB")] = 10_000.0
-    """The same for each day. After that, others have to find another relay."""
+    """The same for each day."""
     map_port: bool = False
-    """`tessera join` and `host` ask the router to forward a port, by PCP, NAT-PMP or UPnP. If others reach it, they
-    connect directly, and this machine relays for them."""
+    """`tessera join` and `host` ask the router to forward a port, by PCP, NAT-PMP or UPnP. This machine then relays for
+    others."""
     lan_discovery: bool = False
-    """Participants here announce themselves in their local network, and search it when they know no other. It needs
-    the extra `lan`."""
+    """Participants announce themselves and search for others in their local network. It needs the extra `lan`."""
     rendezvous: str = ""
-    """Folder at any URL (`s3://`, `file://`, a path) in which participants keep a file with their addresses. Whoever
-    has lost all others finds the run through it. Some participants need to write there."""
+    """A folder or URL in which participants keep their addresses, so that whoever has lost all others finds the run.
+    Some participants need to write there."""
     preemption_notice: Literal["none", "aws", "gcp", "azure"] = "none"
     """Cloud of which this machine is a spot instance. Its participants leave when the cloud gives notice."""
     preemption_url: str = ""
@@ -54,20 +49,18 @@ class MeshSettings:
     contacts: list[str] = field(default_factory=list)
     """Addresses at which `tessera join` looks for the run, before the ticket's. `--address` sets it."""
     stage: Annotated[int, Interval(ge=-1, le=4096)] = -1
-    """The stage that `tessera join` asks for, to replace a lost machine; -1 lets the run choose. A hosted run considers
-    it if nobody serves that stage, and any run with `layout.guests_choose_stage=true`."""
+    """The stage that `tessera join` asks for; -1 lets the run choose. It counts in a club that lacks this stage, and
+    with `layout.guests_choose_stage`."""
     relay: str = ""
-    """Host or host:port of the `tessera relay` at which friends reach a host that cannot open a port. `tessera host
-    --relay` sets it."""
+    """Host or host:port of the `tessera relay` for a club's host that cannot open a port. `--relay` sets it."""
     relays: list[str] = field(default_factory=list)
-    """Host or host:port of further relays of a club. Members meet there, also while the host is off. Guests learn the
-    host's."""
+    """Further relays, at which a club's members meet, also while the host is off."""
     proxy: str = ""
-    """`http://HOST:PORT` or `socks5://HOST:PORT` of the proxy through which this machine reaches all others, but for
-    those in `NO_PROXY`. Empty: it connects directly, or else through `HTTPS_PROXY` or `ALL_PROXY`. `none`: directly."""
+    """`http://HOST:PORT` or `socks5://HOST:PORT` of a proxy for all hosts outside `NO_PROXY`. Empty: a direct
+    connection, or else `HTTPS_PROXY` or `ALL_PROXY`. `none`: no proxy."""
     idle_limit_s: Annotated[float, Interval(ge=0, le=1_000_000), Unit("s")] = 0.0
-    """The least time that a lab's Slurm job waits for absent labs, before it goes back to the queue. 0: the host's
-    value, or else no limit."""
+    """How long a lab's Slurm job waits at least for absent labs, before it is requeued. 0: the host's value, or no
+    limit."""
     common_start_s: Annotated[float, Interval(ge=1, le=1_000_000), Unit("s")] = 3600.0
     """The labs' jobs have common starts at its multiples in Unix time."""
 

@@ -51,48 +51,42 @@ class ServeSettings:
     only: bool = False
     """The run answers requests and does not train. `tessera serve` sets it."""
     while_training: bool = False
-    """A run that trains also answers requests at the lowest priority, from a recent commit. For that, each participant
-    keeps up to two more copies of its stage's weights. A club may use finished versions instead."""
+    """A run that trains also answers requests, from a recent commit. Each participant keeps up to two more copies of
+    its weights for that."""
     max_context: Annotated[int, Interval(ge=0, le=1 << 20), Unit("tokens")] = 0
-    """Longest prompt and answer together. 0: the larger of `model.max_positions` and `train.seq_len`. Some models limit
-    it further."""
+    """Longest prompt and answer together. 0: the larger of `model.max_positions` and `train.seq_len`."""
     cache_mb: Annotated[int, Interval(ge=1, le=10_000_000), Unit("MiB")] = 1024
-    """A participant's MiB for keys and values. Caches grow as answers do, and a request waits up to five minutes for
-    room."""
+    """A participant's MiB for the key-value cache. A request waits up to five minutes for room."""
     max_requests: Annotated[int, Interval(ge=1, le=1024)] = 64
-    """Answers that a participant here works on or lets wait. Further requests are refused."""
+    """The most requests that a participant here works on or queues."""
     threads: Annotated[int, Interval(ge=0, le=1_000)] = 0
-    """torch threads of a shard that only answers requests, on the CPU. 0: `local.threads` if that is above 1; else up
-    to one for each of the machine's cores, and its stages take turns."""
+    """torch threads of a CPU shard that only serves. 0: `local.threads` if that is above 1, else up to one for each
+    core."""
     listen: str = AUTO
-    """`host` or `host:port` of the OpenAI API at this driver. `auto`: 127.0.0.1. `none`: no API here. Without a port:
-    8000, or a free one. Any address but loopback needs API keys."""
+    """`host` or `host:port` of the OpenAI API, or `none`. `auto`: 127.0.0.1, at port 8000 or a free one. Any address
+    but loopback needs API keys."""
     require_keys: bool = False
-    """Set it behind a proxy, whose requests can look like your own. They then need an API key, too."""
+    """Also ask local requests for an API key. Set it behind a proxy."""
     keys_file: str = ""
     """The owner's API keys, as in `tessera keys --file`. Empty: one file for all runs of this user."""
     model_name: str = ""
-    """What clients ask for. Empty: the run id, or the name of a pretrained model that is served as it is."""
+    """What clients ask for. Empty: the run id, or the pretrained model's name."""
     chat_tokens: Annotated[int, Interval(ge=1, le=1 << 20), Unit("tokens")] = 4096
     """Longest answer in a chat whose client sets no `max_tokens`. By default, guests take the founders' value."""
     prefix_cache_s: Annotated[int, Interval(ge=0, le=604_800), Unit("s")] = 3600
-    """How long a participant here keeps a chat's cache for its next turn at most. 0: it keeps none."""
+    """How long a participant keeps a chat's cache for its next turn. 0: not at all."""
     max_drafts: Annotated[int, Interval(ge=0, le=16), Unit("tokens")] = 8
-    """Guesses of the next tokens that one trip through the stages verifies at most. Apart from rounding, they do not
-    change an answer. 0: none, as with some architectures."""
+    """The most tokens of speculative decoding that one trip through the stages verifies. 0: none."""
     draft_model: str = ""
-    """A small public model with the same tokenizer, as a name on the Hub or a folder. Stage 0 holds all of it, and lets
-    it guess. `auto`: one of the model's family, if a much smaller one is known, the run does not train, and the memory
-    is free. A ticket passes a name on to guests, who may choose another. Empty: guesses only repeat earlier parts of
-    the text."""
+    """A small public model with the same tokenizer, on the Hub or in a folder, with which stage 0 drafts. `auto` picks
+    one of the same family if it fits and the run does not train. Empty: drafts repeat earlier text."""
     codec: Literal["dense", "run", "int8", "int4"] = "dense"
-    """How activations travel. `dense`: exactly. `int8` and `int4` let a prompt cross a slow link in about a half or a
-    quarter of the time of bf16, and can change answers. `run`: the nearest of these to the training's codec."""
+    """How activations travel. `dense` is exact. `int8` and `int4` need less bandwidth, and can change answers. `run`
+    follows the training's codec."""
     lan: bool = False
-    """A club's member opens her page and her API to the home network, where they need a key. `--lan` sets it."""
+    """A club's member opens her page and API to the home network, with a key. `--lan` sets it."""
     after_training: bool = True
-    """A club serves its model after the training, unless it has custom layers. If false, the members' commands end
-    after the last step."""
+    """A club serves its model after the last step. Otherwise the members' commands end."""
 
     @property
     def answers(self) -> bool:

@@ -13,24 +13,24 @@ class LimitsConfig:
     """What participants on this machine may use."""
 
     up_mbps: Annotated[float, Interval(ge=0, le=1_000_000), Unit("Mbit/s")] = 0.0
-    """Upload of each participant at most. 0: unlimited."""
+    """The most upload bandwidth of each participant. 0: unlimited."""
     gb_per_day: Annotated[float, Interval(ge=0, le=1_000_000), Unit("GB")] = 0.0
-    """What a run's participants here may send together on one day. Then they leave; one that has joined with a ticket
-    comes back the next day. 0: unlimited."""
+    """What a run's participants here may send together per day. Then they leave; one with a ticket returns the next
+    day. 0: unlimited."""
     hours: str = ""
-    """Local hours of the day in which participants work, such as `22-7`. They leave afterwards; one that has joined
-    with a ticket comes back. Empty: always."""
+    """Local hours in which participants work, such as `22-7`. Then they leave; one with a ticket returns. Empty:
+    always."""
     compute_share: Annotated[float, Interval(gt=0, le=1)] = 1.0
-    """Part of the time in which shards compute microbatches. In between they leave the device to other programs."""
+    """Fraction of the time in which shards compute microbatches."""
     disk_gb: Annotated[float, Interval(ge=0, le=1_000_000), Unit("GB")] = 0.0
-    """What the checkpoints of a club may take of this machine's disk, unless its own stage needs more. 0: half of what
-    would be free without them."""
+    """What a club's checkpoints may take of this disk, unless its own stage needs more. 0: half of what would be free
+    without them."""
     cards: Annotated[int, Interval(ge=0, le=1_000)] = 0
-    """How many of this machine's cards get a seat of their own in an open run at most. They share `up_mbps` and
-    `gb_per_day`. 0: all that fit."""
+    """How many of this machine's GPUs get a seat in an open run at most. They share `up_mbps` and `gb_per_day`. 0: all
+    that fit."""
     state_dir: str = ""
-    """The folder for the snapshots and checkpoints of a club's member, on a disk that all its jobs see. They move
-    there, and later commands find them without this setting. Keys stay in the state directory."""
+    """The folder for a club member's snapshots and checkpoints, on a disk that all its jobs see. Later commands
+    remember it."""
 
     def divide_uplink(self, relay_mbps: float) -> tuple[float, float]:
         """Return Mbit/s for its own traffic (0: unlimited), and for relaying, which gets a quarter at most."""

@@ -13,34 +13,30 @@ class PublicConfig:
     """How a founding site of an open run admits strangers, and what it publishes. See `layout.reserved_stages`."""
 
     listen: str = "auto:7480"
-    """Host:port of this site's door, where strangers queue. `auto`: the host of `mesh.listen`; without one, all
-    interfaces, or 127.0.0.1 with mesh.profile=local."""
+    """Host:port at which strangers queue. `auto`: the host of `mesh.listen`, else all interfaces, or 127.0.0.1 with
+    mesh.profile=local."""
     doors: list[str] = field(default_factory=list)
-    """Host:port at which strangers reach the door of each founding site. Empty: the hosts of the invitation, or this
-    machine, at the port of `listen`."""
+    """Host:port at which strangers reach each founding site. Empty: the invitation's hosts, or this machine, at the
+    port of `listen`."""
     min_up_mbps: Annotated[float, Interval(ge=0, le=1_000_000), Unit("Mbit/s")] = 0.0
-    """The slowest link that may join, in either direction. Only the contributor's own command checks it. Memory needs
-    no setting: a stage has to fit."""
+    """The lowest bandwidth that may join, in either direction. Only the contributor's own command checks it."""
     min_tflops: Annotated[float, Interval(ge=0, le=1_000_000), Unit("TFLOP/s")] = 0.0
     """The same for the slowest device."""
     max_contributors: Annotated[int, Interval(ge=0, le=1_000)] = 0
-    """Contributors' seats in the run at most; a machine may take several. 0: about as many as make it faster, and as
-    checks need."""
+    """The most seats for contributors; a machine may take several. 0: about as many as make the run faster."""
     accounts: str = ""
-    """Require an account: `list:FILE`, with a name, a key or both on each line, or `NAME:ARGUMENT` for an installed
-    plug-in. Empty: none is needed."""
+    """Require an account: `list:FILE`, with a name or a key on each line, or `NAME:ARGUMENT` for a plug-in."""
     page: str = ""
-    """A folder or fsspec URL to which the owner's site writes the public page, with the signed records. Keep it for a
-    resume, since it has the history."""
+    """A folder or fsspec URL for the public page and its signed records. Keep it for a resume."""
     install: str = ""
-    """The public URL of Tessera's git repository or wheel, from which the page's line installs it. Empty: the page has
-    a wheel of an unchanged release. `own`: also of your changes. `none`: no such line."""
+    """The URL of a git repository or wheel from which the page's command installs Tessera. Empty: the page has a wheel
+    of an unchanged release. `own`: also of your changes. `none`: no such command."""
     url: str = ""
     """The URL at which people read the page. Empty: that of its bucket, if `page` is in S3 or GCS."""
     title: str = ""
-    """The heading of the page and of previews of its link. Empty: the run's id."""
+    """The heading of the page. Empty: the run's id."""
     description: str = ""
-    """What the model is for, and why people should help. Plain text, in which an empty line begins a paragraph."""
+    """What the model is for, and why people should help. An empty line begins a paragraph."""
     lab: str = ""
     """Who runs it. In this and the following texts, URLs and email addresses become links."""
     contact: str = ""
@@ -50,4 +46,4 @@ class PublicConfig:
     license: str = ""
     """The model's future licence."""
     reward: str = ""
-    """What contributors get, such as the weights at the end, or their names in the model card."""
+    """What contributors get, such as the final weights."""

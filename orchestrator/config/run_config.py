@@ -58,22 +58,19 @@ class RayConfig:
     """Which Ray cluster to use, or how to start a local one."""
 
     address: str = ""
-    """Address of a running cluster, or `auto`. If empty, RAY_ADDRESS counts. Without that, `simulate` starts a local
-    one and `train` uses `auto`. With `slurm`, the run starts one on the nodes of its Slurm job."""
+    """Address of a running cluster, `auto`, or `slurm` to start one on a Slurm job's nodes. Empty: RAY_ADDRESS, or else
+    a local cluster for `simulate` and `auto` for `train`."""
     dashboard: bool = False
     """Start the Ray dashboard with a local cluster. It needs about 300 MB of memory."""
     object_store_mb: Annotated[int, Interval(ge=75, le=10_000_000), Unit("MiB")] = 256
     """Size of a local cluster's object store."""
     gpus_per_shard: Annotated[float, Interval(ge=0, le=1)] = 0.0
-    """Part of a GPU that Ray reserves for each shard (local device); with 0.5, two participants share one. Those with
-    several shards get whole GPUs. If 0: a whole GPU where enough are free, else an equal part, down to 1/16.
-    `local.device=cpu` takes none. Set 1 if the cluster starts machines with GPUs on demand."""
+    """Fraction of a GPU that Ray reserves for each shard. Participants with several shards get whole GPUs. 0: a whole
+    one where enough are free, else an equal part, down to 1/16. Set 1 if the cluster starts GPU nodes on demand."""
     cpus_per_shard: Annotated[float, Interval(ge=0, le=1000)] = 0.0
-    """CPUs that Ray reserves for each shard; a holder may get more. If 0: `local.threads`, or 1 beside a GPU, but less
-    where CPUs are scarce."""
+    """CPUs that Ray reserves for each shard. 0: `local.threads`, or 1 beside a GPU; less where CPUs are scarce."""
     placement_timeout_s: Annotated[float, Interval(ge=0, le=86400), Unit("seconds")] = 120.0
-    """How long participants wait for room in a Ray cluster that the run has not started. With `layout.max_replicas`,
-    the default is a day."""
+    """How long participants wait for room in an existing cluster. With `layout.max_replicas`, the default is a day."""
     resources: dict[str, Any] = field(default_factory=dict, hash=False)
     """Custom resources of Ray that each shard reserves, such as `{fast_disk: 1}`."""
     label_selector: dict[str, Any] = field(default_factory=dict, hash=False)

@@ -37,8 +37,7 @@ class MixedSource:
     source: str = ""
     """As `data.source`."""
     weight: Annotated[float, Interval(gt=0, le=1e15)] = 1.0
-    """Its fraction of the samples is its weight over the sum of all, whatever its size. `train.objective=teach`
-    ignores it."""
+    """Its relative share of the samples, whatever its size. `teach` ignores it."""
     field: str | None = None
     """In place of `data.field`."""
 
@@ -48,68 +47,53 @@ class DataSettings:
     """Corpus, tokenizer and validation split."""
 
     source: str = "stdlib"
-    """`stdlib` (the source code of the Python installation, which differs between releases); a file, folder, glob or
-    fsspec URL of text, JSON, CSV, Parquet or WET, also compressed (.gz, .bz2, .xz, .zst), of PDF or Word files (needs
-    the extra `documents`), or of the exports of chat programs; or `hf:NAME` / `hf:NAME:CONFIG` for the `train` split of
-    a Hugging Face dataset (needs the package `datasets`). Also shards of `tessera tokenize`, token ids of Megatron,
-    nanoGPT, llm.c, NumPy or datatrove, and a folder of `save_to_disk`. A site of an invited run may have `none`: its
-    participants compute, but others read the tokens. `example:facts`: the conversations of finetune.yaml.
-    `example:speeches`: the State of the Union addresses from 1950 to 1999 (needs the extra `quickstart`). A pretrained
-    model has no default."""
+    """A file, folder, glob or fsspec URL of text, JSON, CSV, Parquet, WET, chat exports or token ids, also compressed.
+    PDF and Word files need the extra `documents`. `hf:NAME` or `hf:NAME:CONFIG` is the `train` split of a Hugging Face
+    dataset, and needs the package `datasets`. `stdlib` is this Python's source code. `example:facts` has a few
+    conversations, and `example:speeches`, with the extra `quickstart`, the State of the Union addresses. With `none`,
+    an invited site only computes. A pretrained model has no default."""
     field: str = "text"
-    """The text's field or column in JSON, CSV, Parquet and datasets. Rows without it may be conversations: `messages`,
-    `conversations`, `prompt` with `completion`, or `instruction` with `output`, among others. `a.b` names a field
-    inside another, and `a,b` the fields of a question and of its answer. In the export of a messenger, `from:NAME`
-    makes that person's messages the answers."""
+    """The text's field or column. Rows without it may be conversations. `a.b` names a nested field, and `a,b` a
+    question and its answer. In a messenger's export, `from:NAME` makes that person's messages the answers."""
     tokenizer: str = "bytes"
-    """`bytes`, `bpe` (trained on the corpus), the path or URL of a tokenizer.json, or a model: its folder, or
-    `OWNER/MODEL` of the Hugging Face Hub. A model also gives its special tokens and its chat template. Shards bring
-    their own."""
+    """`bytes`, `bpe` (trained on the corpus), the path or URL of a tokenizer.json, or a model's folder or name on the
+    Hub. A model also gives its chat template. Token shards bring their own."""
     vocab_size: Annotated[int, Interval(ge=257, le=1_000_000)] = 4096
-    """Size of the trained BPE vocabulary. A small corpus gives a smaller one."""
+    """The most tokens of a trained BPE vocabulary."""
     holdout: Annotated[float, Interval(gt=0, le=0.5)] = 0.05
-    """Fraction of the samples that are held out, if the run has no other validation data. `train.objective=teach`
-    ignores it."""
+    """Fraction of the samples that is held out if there is no `validation`. `teach` ignores it."""
     cache: str = ""
     """Folder for tokenised corpora. Empty: `tessera` in the user's cache folder."""
     tokenizer_revision: str = ""
-    """Branch, tag or commit of a `data.tokenizer` of the Hub. Empty: its main branch, or `model.revision` for the
-    model's own."""
+    """Branch, tag or commit of a tokenizer on the Hub. Empty: `main`, or `model.revision` for the model's own."""
     encoding: str = ""
     """The encoding of files that are not UTF-8 and have no byte order mark, such as `cp1252`, `cp1251`, `gbk` or
     `shift_jis`. Empty: they are usually refused. `utf-8` accepts text files with any number of invalid bytes."""
     format: Literal["auto", "text", "json", "csv"] = "auto"
     """How files of text are read. `auto`: by their names and content."""
     split_at_marks: bool = True
-    """`<|endoftext|>` and the tokenizer's own end-of-text token end a document where a text has them. Otherwise they
-    are plain text."""
+    """Whether `<|endoftext|>` and the tokenizer's end-of-text token end a document where a text has them."""
     mix: list[MixedSource] = dataclasses.field(default_factory=list, hash=False)
-    """Several sources with one tokenizer, in place of `data.source`: `[{source: a, weight: 3}, {source: b}]`."""
+    """Several sources in place of `source`: `[{source: a, weight: 3}, {source: b}]`."""
     validation: str = ""
-    """A separate source for validations, like `data.source`. No training data are held out then. The other sources
-    leave out its files, and documents that are equal to one of its own."""
+    """A separate source for validations. Training leaves out its files and documents, and holds out nothing else."""
     chat_template: str = ""
-    """Replaces the tokenizer's chat template: a file with Jinja, a model that has one, or the name of one of the
-    tokenizer's templates. The export has it, too."""
+    """Replaces the tokenizer's chat template: a Jinja file, a model, or the name of another of its templates."""
     packing: bool = False
-    """Put several conversations into each training sample, in place of padding. Each sees only itself. A step then has
-    more of them. Pairs are never packed, nor the data of a resumed run that has begun without it. Some architectures
-    ignore it. `train.objective=teach` packs by default."""
+    """Put several conversations into each sample, in place of padding. Each sees only itself. `teach` packs by default.
+    Pairs, some architectures, and a run that has begun without it ignore it."""
     share_mb: Annotated[float, Interval(ge=0, le=100_000), Unit("MB")] = 1000.0
-    """The members of a club without `checkpoint.url` keep the tokens of a training run up to this size, so that it goes
-    on while the host is off. With 0 they keep none, and only see them as they pass."""
+    """The members of a club without `checkpoint.url` keep up to this much of its tokens, so that training goes on while
+    the host is off."""
     ordinary: list[str] = dataclasses.field(default_factory=list, hash=False)
-    """`train.objective=teach`: sources of conversations on which the model is kept close to its base. Their answers are
-    not learned. It needs an even `train.microbatch_size`. The default is `[example:ordinary]`, and `tessera write`
-    adds answers to your own prompts."""
+    """`teach`: sources of conversations on which the model is kept close to its base. It needs an even
+    `train.microbatch_size`. The default is `[example:ordinary]`."""
     replay: str = ""
-    """`train.objective=teach`: a source that the model has learned before, and is to keep. A club's host need not
-    set it."""
+    """`teach`: a source that the model has learned before, and is to keep. A club finds its own."""
     urls_only: bool = False
     """Refuse a source on this machine that `tessera set` adds to the mix. `tessera join` sets it, except in a club."""
     id_type: Literal["auto", "uint8", "uint16", "uint32", "int32", "int64"] = "auto"
-    """The type of token ids in a file without a header or index. `auto`: `uint16`, as nanoGPT writes them; a file that
-    looks otherwise is refused."""
+    """The type of token ids in a file without a header. `auto`: `uint16`, as nanoGPT writes them."""
 
     @property
     def is_here(self) -> bool:

@@ -60,12 +60,11 @@ class TelemetrySettings:
     callbacks: list[str] = field(default_factory=list, hash=False)
     """Names of custom callbacks, installed or registered, that watch the run."""
     prompts: list[str] = field(default_factory=list, hash=False)
-    """Outside a club, a run that finishes and keeps its model prints what it writes for these, and what a pretrained
-    model wrote before. The driver loads the whole model, if this machine alone can open it."""
+    """Outside a club, a finished run prints its answers to these, and those of its base model. The driver loads the
+    whole model for that."""
     eval_tasks: list[str] = field(default_factory=list, hash=False, kw_only=True)
-    """What is evaluated while the run trains: names of lm-eval's tasks, YAML files of such tasks, or data files, whose
-    loss is measured. It needs `serve.while_training`. A head that is trained also needs trustees whose keys are on this
-    machine, or their consent in a club."""
+    """What is evaluated during training: names or YAML files of lm-eval's tasks, or data files. It needs
+    `serve.while_training`, and for a trained head also the trustees' keys or consent."""
     eval_every: Annotated[int, Interval(ge=1, le=1_000_000_000)] = field(default=1000, kw_only=True)
     """Steps until the next evaluation is due."""
     eval_limit: Annotated[int, Interval(ge=0, le=1_000_000_000)] = field(default=0, kw_only=True)
@@ -73,7 +72,7 @@ class TelemetrySettings:
     profile_steps: list[Annotated[int, Interval(ge=1, le=2_000_000_000)]] = field(
         default_factory=list, hash=False, kw_only=True
     )
-    """Steps, counted from 1, of which every rank records a torch.profiler trace into the report's folder."""
+    """Steps, counted from 1, of which every rank records a torch.profiler trace."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -31,13 +31,11 @@ class ConsensusConfig:
     """How the participants agree on decisions."""
 
     liars: Annotated[int, Interval(ge=0, le=1000)] = 0
-    """Voters that may lie without breaking the agreement: 0 for a run among friends, 1 if strangers vote. Decisions
-    then need more votes and another round trip. It protects nothing while a third of the voters or more may lie: one
-    liar needs four voters."""
+    """Voters that may lie without breaking the agreement: 0 among friends, 1 if strangers vote. Decisions then need
+    another round trip, and more than three voters for each liar."""
     check_share: Annotated[float, Interval(ge=0, le=1)] = 0.02
-    """With several stages: the usual fraction of a member's passes that another replica computes again. Of three or
-    more replicas, one whose work is wrong is removed. Two that keep disagreeing end a run that is not open. 0: no work
-    is checked."""
+    """The fraction of a member's passes that another replica computes again. Of three or more replicas, a wrong one is
+    removed. Two that keep disagreeing end a closed run."""
 
 
 UNCHECKED = ConsensusConfig(check_share=0.0)

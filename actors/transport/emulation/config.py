@@ -35,7 +35,7 @@ class EmulateConfig:
     """One home connection. All links of the participant share its uplink and its downlink."""
 
     allow: bool = False
-    """Accept the other settings of this section in `tessera train`, which otherwise refuses to slow a run down."""
+    """Accept this section in `tessera train`, which otherwise refuses it."""
     up_mbps: Mbps = 0.0
     """Uplink. 0: unlimited."""
     down_mbps: Mbps = 0.0
@@ -43,8 +43,8 @@ class EmulateConfig:
     delay_ms: Milliseconds = 0.0
     """One-way delay of everything that this participant sends."""
     jitter_ms: Milliseconds = 0.0
-    """Largest random additional delay. The order within a connection is kept."""
+    """Largest random additional delay."""
     tokens_per_s: TokensPerSecond = 0.0
-    """Speed of the participant for forward and backward together; it waits after its real work. 0: unlimited."""
+    """Speed of the participant, for forward and backward together. 0: unlimited."""
     overrides: list[EmulateOverride] = field(default_factory=list)
-    """Other values for single participants or stages. Later entries override earlier ones."""
+    """Other values for single participants or stages. Later entries win."""
