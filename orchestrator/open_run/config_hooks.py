@@ -17,10 +17,6 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.addresses import is_off_this_machine
 from sharding.train_config import LostStagePolicy
 
-NO_INSTALL = "none"
-"""The value of `public.install` with which the page has no line that installs Tessera."""
-OWN_CODE = "own"
-"""The value of `public.install` with which the page offers the lab's changed Tessera."""
 _HOLDERS = 2
 """With two, every open stage outlives its contributors and one founder's machine, and a dispute has a judge."""
 

@@ -25,10 +25,9 @@ from orchestrator.data.corpus.selection import SHARDS_MANIFEST
 from orchestrator.environment.installation.versions import VERSION
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.environment.output.shareable import shareable
-from orchestrator.open_run.config_hooks import NO_INSTALL, OWN_CODE
 from orchestrator.open_run.public_page.folder import INDEX, UPDATED, ForeignPageError, PageFolder, readers_url
 from orchestrator.open_run.public_page.health import read_summary
-from orchestrator.open_run.public_page.offered_wheel import WITHHELD, offered_wheel
+from orchestrator.open_run.public_page.offered_wheel import NO_INSTALL, OWN_CODE, WITHHELD, offered_wheel
 from orchestrator.run.participants.invitations import read_invitation
 
 TIMEOUT_S = 5.0

@@ -12,8 +12,11 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.environment.installation.own_wheel import Wheel, own_wheel
 from orchestrator.environment.installation.release_digest import RELEASE_DIGEST
 from orchestrator.environment.output.standard_streams import can_ask
-from orchestrator.open_run.config_hooks import OWN_CODE
 
+NO_INSTALL = "none"
+"""The value of `public.install` with which the page has no line that installs Tessera."""
+OWN_CODE = "own"
+"""The value of `public.install` with which the page offers the lab's changed Tessera."""
 CHANGED = "The Tessera that runs here is not an unchanged release, so it may have code that is private."
 WITHHELD = f"{CHANGED} The page offers no wheel of it, unless you set public.install={OWN_CODE}."
 
