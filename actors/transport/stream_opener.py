@@ -262,7 +262,7 @@ async def _read_hello(sock: ssl.SSLSocket) -> StreamHello | LineHello:
     prefix = read_prefix(await _read_exactly(sock, PREFIX.size))
     if prefix.header > MAX_HELLO_BYTES:
         raise WireError("oversized-header", f"a header of {prefix.header} bytes, at most {MAX_HELLO_BYTES}")
-    _, hello, _ = read_header(LINK_MESSAGES, prefix, await _read_exactly(sock, prefix.header), other_version=True)
+    _, hello, _ = read_header(LINK_MESSAGES, prefix, await _read_exactly(sock, prefix.header))
     if not isinstance(hello, StreamHello | LineHello):
         raise WireError("no-hello", f"{type(hello).__name__} arrived instead of the hello of a stream")
     return hello

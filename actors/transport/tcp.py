@@ -21,8 +21,6 @@ from actors.transport.connections.connection import Connection
 from actors.transport.connections.handshake import NOT_READY, check_hello
 from actors.transport.connections.known_addresses import KnownAddresses
 from actors.transport.connections.messages import (
-    FIRST_WITH_RELAYED_STREAMS,
-    FIRST_WITH_STREAMS,
     LINK_MESSAGES,
     PROTOCOL,
     SOFTWARE,
@@ -389,11 +387,11 @@ class TcpTransport:
             connection.close(refusal.detail)
             return
         if entry is None:
-            if connection.is_tunnelled and min(hello.protocol, self._hello.protocol) >= FIRST_WITH_RELAYED_STREAMS:
+            if connection.is_tunnelled:
                 connection.send_now(Tunnelled())
             connection.send_now(link.hello(hello.lane))
             self._connections.assign(connection, link, hello.lane)
-        connection.accept(hello, self._max_payload, other_version=hello.protocol != self._hello.protocol)
+        connection.accept(hello, self._max_payload)
         if entry is None and self._may_have_streams(connection):
             self._streams.offer(link, connection)
         if self._gossip is not None and (link.is_silent or link.lanes[hello.lane].connection is not None):
@@ -411,8 +409,7 @@ class TcpTransport:
         is_direct = connection.path is Path.DIRECT
         if not (is_direct or connection.is_tunnelled or self.relayed.tunnels):
             return False
-        first = FIRST_WITH_STREAMS if is_direct else FIRST_WITH_RELAYED_STREAMS
-        return self.profile.max_streams > 0 and min(hello.protocol, self._hello.protocol) >= first
+        return self.profile.max_streams > 0
 
     def _on_offer(self, link: PeerLink, connection: Connection, offer: StreamOffer) -> None:
         if not (connection.is_dialled and self._may_have_streams(connection)):

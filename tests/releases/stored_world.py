@@ -9,6 +9,7 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from orchestrator.testing.home import Home
 from orchestrator.testing.real_engine import real_engine
+from tests.integration.serving_world import GeneratingShards, engine_of
 from tests.worlds.runtime.world import RuntimeWorld
 
 
@@ -20,7 +21,9 @@ class StoredWorld(RuntimeWorld):
         """Slot -> the decision that the participants have taken in this world, or have found on their disks."""
         keys = (Identity.load_or_create(Path(spec.folder)) for spec in specs)
         signers = {key.peer_id: RunCrypto(key, specs[0].run_id) for key in keys}
-        super().__init__(0, [], specs[0], engine=real_engine, crypto=lambda _, peer: signers[peer], checks=False)
+        seams = {"engine": engine_of, "shards": GeneratingShards} if specs[0].serve.only else {"engine": real_engine}
+        super().__init__(0, [], specs[0], crypto=lambda _, peer: signers[peer], checks=False, **seams)
+        self.liveness.check = lambda *_: None  # it expects commits, and a run from its beginning
         self.watch = self._note
         self.found(specs)
 

@@ -11,6 +11,12 @@ import pytest
 
 from actors.migrations.levels import LAST_LEVEL
 from actors.participant.storage.vote_stamp import VoteStamp
+from checkpoint.sealing.keys import PublicKey
+from checkpoint.storage.store import Store
+from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.artifacts.trustee.rules import Policy
+from orchestrator.artifacts.trustee.service import Trustee
+from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.log.head import current_notice
 from orchestrator.run.participants.invitations import invited_specs, read_invitation
 from orchestrator.run.preparation.resolve import resolve_config
@@ -85,3 +91,29 @@ def test_an_open_run_of_level_14_decides_the_round_that_was_only_accepted_and_fl
     labs.log_in(tmp_path / "lab", monkeypatch)
     commits = trained_on(founders(), 36)
     assert all(commit.record.flows for commit in commits)
+
+
+@pytest.mark.parametrize("moment", ["finished", clubs.TWO_VERSIONS, clubs.WITH_LOG, clubs.LEVEL_15])
+def test_a_club_that_has_finished_training_loads_its_version_again(moment, tmp_path, monkeypatch):
+    homes = Homes(clubs.unpack_club(moment, tmp_path), monkeypatch)
+    specs = club_specs(homes)
+    policy = Policy(frozenset({PublicKey.parse(specs[0].checkpoint.owner)}), allows_changes=True)
+    trustees = []
+    for spec in specs:
+        homes.at(spec.name)
+        key = KeyFolder.load(OWNER if spec.name == clubs.HOST else spec.name)
+        trustees.append(Trustee(key, StoredRuns(Store.open(spec.checkpoint.resume)), policy, print))
+
+    def has_weights(home):
+        situation = home.runtime.serving.protocol.context.situation if home.runtime else None
+        return situation is not None and situation.stage >= 0 and situation.held == situation.newest >= 0
+
+    with StoredWorld(specs) as world:
+
+        def all_have_their_weights():
+            for trustee in trustees:
+                trustee.answer_all()
+            return all(map(has_weights, world.homes.values()))
+
+        world.until(all_have_their_weights, 60)
+        assert not world.errors

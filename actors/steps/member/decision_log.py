@@ -29,7 +29,7 @@ class DecisionLog(Part):
 
     A decision arrives as the vote that completes a quorum at its leader, or as `Decided` from any peer, whose proof
     `DecisionCheck` examines first. `take` itself checks no proof. It ignores a decision that is not newer, or is
-    impossible, and fails the run here if the decision needs a later release.
+    impossible.
 
     A participant that was away may skip slots, so no part may assume that it sees every decision. All parts get the
     hook `decided`, and only then `slot_begun`. The closing decision leads to `Finished` instead.

@@ -190,13 +190,12 @@ class Connection(asyncio.BufferedProtocol):
         for piece in build(self._registry, message).buffers:
             self.write(piece)
 
-    def accept(self, hello: Hello, max_payload: int, *, other_version: bool = False) -> None:
+    def accept(self, hello: Hello, max_payload: int) -> None:
         """Accept the peer's hello. From the next frame on the connection carries its lane."""
         self.hello = hello
         if not self.agreed.done():
             self.agreed.set_result(None)
         self._parser.lane = hello.lane
-        self._parser.other_version = other_version
         self._parser.max_payload = max_payload
         self._parser.max_header = MAX_HEADER
         self._stop_timer()

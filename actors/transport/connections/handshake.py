@@ -12,13 +12,24 @@ NOT_READY = "not-ready"
 """This participant does not know its members yet. The peer dials again, and no refusal is counted."""
 
 
+def needed_version(ours: Hello, theirs: Hello) -> str:
+    """Return the version that two peers with different protocols both need. A run never goes back to an older one."""
+    newer = ours if ours.protocol > theirs.protocol else theirs
+    return newer.software[:32]
+
+
+def _version(hello: Hello) -> str:
+    return f"Tessera {hello.software[:32]} (protocol {hello.protocol})"
+
+
 def check_compatible(ours: Hello, theirs: Hello, peer_id: str) -> Refusal | None:
     """Return a refusal if the peer has another protocol or belongs to another run, otherwise None."""
     who = f"{theirs.name[:64]!r} ({peer_id[:8]})"
     if ours.protocol != theirs.protocol:
-        their_version = f"protocol {theirs.protocol} (software {theirs.software[:32]})"
-        our_version = f"protocol {ours.protocol} (software {ours.software})"
-        return Refusal("wrong-version", f"{who} has {their_version}, {ours.name} has {our_version}")
+        versions = f"{who} has {_version(theirs)}, {ours.name} has {_version(ours)}"
+        return Refusal(
+            "wrong-version", f"{versions}. Both need {needed_version(ours, theirs)}: install it, and repeat the command"
+        )
     if theirs.run_id != ours.run_id:
         return Refusal("wrong-run", f"{who} belongs to run {theirs.run_id[:64]!r}, {ours.name} to run {ours.run_id!r}")
     return None

@@ -9,12 +9,11 @@ from dataclasses import dataclass
 
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = 18
-"""Peers connect only if they name the same number. Raise it in each release that changes what they send or compute."""
-FIRST_WITH_STREAMS = 16
-"""A link has parallel streams only if both its hellos name at least this version."""
-FIRST_WITH_RELAYED_STREAMS = 17
-"""The same for a link through a `tessera relay` or through two routers, and for the message `Tunnelled`."""
+PROTOCOL = 19
+"""Peers connect only if they name the same number. Raise it in each release that changes what they send or compute.
+
+No release has 18: version 0.12.0 has 17, and would accept its neighbour instead of telling its user to upgrade.
+"""
 SOFTWARE = "0.13.0"
 """Version of the package. It appears in refusals and is not compared."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import ipaddress
 import logging
 import re
@@ -42,7 +41,7 @@ async def attached(relay: str, identity: Identity, *, is_host: bool = True) -> A
         try:
             token = protocol.AS_HOST if is_host else protocol.AS_MEMBER
             reader = await stack.enter_async_context(_attached(relay, identity, token))
-        except (ConnectionResetError, ValueError):  # a relay of 0.5.0, or one started with a later host's key
+        except (ConnectionResetError, ValueError):  # the relay may have been started with a later host's key
             if not is_host:
                 raise
             reader = await stack.enter_async_context(_attached(relay, identity, protocol.ATTACH))
@@ -80,8 +79,7 @@ async def check_relay(relay: str) -> None:
 
 
 async def measure_relay(relay: str, identity: Identity) -> speed.RelayLine:
-    """Measure the line to a relay. Raises OSError and ValueError, also if it is of a release before 0.11."""
-    answers = []
+    """Measure the line to a relay. Raises OSError and ValueError."""
     with contextlib.ExitStack() as stack:
 
         async def connect() -> speed.Ends:
@@ -89,15 +87,14 @@ async def measure_relay(relay: str, identity: Identity) -> speed.RelayLine:
             reader, writer = await asyncio.open_connection(sock=sock, limit=speed.BLOCK_BYTES)
             stack.callback(writer.close)
             write_line(writer, RelayPass.of(identity).proof(identity, await read_line(reader)))
-            answers.append(await read_line(reader))
+            await read_line(reader)
             return reader, writer
 
-        line = await speed.measure(*await connect(), connect)
-    return dataclasses.replace(line, is_old_relay=answers[0] != speed.AS_RELAYED)
+        return await speed.measure(*await connect(), connect)
 
 
 async def exchange_letters(relay: str, identity: Identity, letter: bytes) -> dict[str, bytes]:
-    """See `held_mail.exchange`. Raises OSError and ValueError, also if the relay is of a release before 0.12."""
+    """See `held_mail.exchange`. Raises OSError and ValueError."""
     reader, writer = await asyncio.open_connection(sock=await _greet(relay, protocol.MAIL))
     with contextlib.closing(writer):
         write_line(writer, RelayPass.of(identity).proof(identity, await read_line(reader)))

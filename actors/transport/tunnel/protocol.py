@@ -12,8 +12,8 @@ Whoever simply connects to the relay's port reaches the host, or, while it is of
 That one answers the token with a new connection, and the relay joins the two. With the token `CALL`, a `RelayRequest`
 follows, and the relay introduces any two members as a member with an open port would.
 
-A host of version 0.5.0 attaches with `ATTACH` and its own signature, and gets no calls. `speed.py` has what follows
-the token `MEASURE`, and `held_mail.py` what follows `MAIL`.
+A host whose pass the relay cannot check attaches with `ATTACH` and its own signature, and gets no calls. `speed.py` has
+what follows the token `MEASURE`, and `held_mail.py` what follows `MAIL`.
 """
 
 from __future__ import annotations

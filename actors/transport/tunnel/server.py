@@ -162,7 +162,7 @@ class TunnelServer:
                 raise ValueError("it asks for a measurement, but is not in the club")
             if not self._budget.has_room(source, MAX_JOINED, is_stream=True):
                 return
-            write_line(writer, speed.AS_RELAYED)
+            write_line(writer, protocol.ATTACHED)
         relayed, answering = socket.socketpair()
         with contextlib.ExitStack() as stack:
             stack.enter_context(relayed).setblocking(False)

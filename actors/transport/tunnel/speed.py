@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from actors.transport.streams.limits import MAX_RELAYED_STREAMS
 from actors.transport.streams.stream_count import FULL_WINDOW_BYTES
-from actors.transport.tunnel.protocol import ATTACHED, SILENCE_S, read_line, write_line
+from actors.transport.tunnel.protocol import SILENCE_S, read_line, write_line
 
 MAX_BYTES = 512 << 20
 """What one measurement may move, in both directions together."""
@@ -28,10 +28,6 @@ ENOUGH_S = 1.0
 Pace = Callable[[int], float]
 """Counts bytes, and returns the seconds until more may follow."""
 Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-AS_RELAYED = f"{ATTACHED} as relayed"
-"""The answer to the proof. A relay of 0.11 says only its first word, and measures more than it passes on."""
-OLD_RELAY_MBPS = 260.0
-"""What such a relay passes on over one connection."""
 
 
 @dataclass(frozen=True)
@@ -41,8 +37,6 @@ class RelayLine:
     up_mbps: float
     down_mbps: float
     round_trip_ms: float
-    is_old_relay: bool = False
-    """Whether the relay passes on at most `OLD_RELAY_MBPS`, whatever the line carries."""
 
 
 async def measure(

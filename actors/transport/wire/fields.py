@@ -24,15 +24,10 @@ INT_MAX = 2**63 - 1
 
 
 class Budget:
-    """Limits the container entries of one message.
+    """Limits the container entries of one message."""
 
-    other_version: the sender has a neighbouring protocol version. Fields that are unknown here are ignored, and those
-    with a default may be missing.
-    """
-
-    def __init__(self, entries: int = MAX_ENTRIES, *, other_version: bool = False) -> None:
+    def __init__(self, entries: int = MAX_ENTRIES) -> None:
         self.left = entries
-        self.other_version = other_version
 
     def take(self, count: int) -> None:
         """Count entries. Raises WireError if the message has too many."""
@@ -184,7 +179,6 @@ def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
         raise TypeError(f"{cls.__name__}: only frozen dataclasses can be messages")
     hints = typing.get_type_hints(cls)
     inners = {f.name: converter_for(hints[f.name], (*parents, cls)) for f in fields(cls)}
-    required = {f.name for f in fields(cls) if f.default is MISSING and f.default_factory is MISSING}
     omitted = {f.name: f.default for f in fields(cls) if f.metadata.get("omit_default")}
     if MISSING in omitted.values():
         raise TypeError(f"{cls.__name__}: a field that is left out needs a plain default")
@@ -206,7 +200,7 @@ def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
     def unpack(value: Any, budget: Budget) -> Any:
         if type(value) is not dict:
             raise _bad("map", value)
-        if not (usual <= value.keys() <= inners.keys() or (budget.other_version and value.keys() >= required)):
+        if not usual <= value.keys() <= inners.keys():
             wrong = sorted(str(key)[:40] for key in (value.keys() ^ usual) - omitted.keys())
             raise WireError("bad-field", f"{cls.__name__} has missing or unknown fields: {', '.join(wrong[:5])}")
         unpacked = {}

@@ -108,14 +108,14 @@ def read_prefix(data: bytes | bytearray | memoryview, *, may_be_striped: bool = 
 
 
 def read_header(
-    registry: MessageRegistry, prefix: Prefix, data: bytes | bytearray | memoryview, *, other_version: bool = False
+    registry: MessageRegistry, prefix: Prefix, data: bytes | bytearray | memoryview
 ) -> tuple[MessageKind, object, tuple[TensorSpec, ...]]:
     """Parse a header, and check it against its prefix and the registered kind. Raises WireError."""
     plain = unpack(data)
     if plain.keys() != {"kind", "body", "tensors"}:
         raise WireError("bad-header", "a header must be a map of kind, body and tensors")
     specs = _read_specs(plain["tensors"])
-    kind, message = registry.from_plain(plain, other_version=other_version)
+    kind, message = registry.from_plain(plain)
     if kind.lane is not prefix.lane:
         raise WireError("wrong-lane", f"{kind.kind} arrived over the {prefix.lane.name.lower()} lane")
     if check_specs(kind, specs) != prefix.payload:

@@ -65,8 +65,6 @@ class FrameParser:
         """If set, frames of the other lane are refused."""
         self.allocate: Callable[[int], Array] = new_payload
         """Returns an array of this many bytes for tensors that were admitted; may be replaced between frames."""
-        self.other_version = False
-        """Whether the sender has a neighbouring protocol version, whose messages may have other fields."""
         self.on_striped: Callable[[StripedFrame], bool] | None = None
         """Takes striped frames, which are malformed without it. It returns False to hold back the frames behind."""
         self.is_held = False
@@ -164,7 +162,7 @@ class FrameParser:
 
     def _begin_payload(self, prefix: Prefix) -> None:
         header = self._buffer[self._start : self._start + prefix.header]
-        _, self._message, self._specs = read_header(self._registry, prefix, header, other_version=self.other_version)
+        _, self._message, self._specs = read_header(self._registry, prefix, header)
         self.header_bytes = prefix.header
         self._start += prefix.header
         self._skip = self._sink.admit(self._message, self._specs) or ""

@@ -127,14 +127,14 @@ class MessageRegistry:
         except WireError as error:
             raise WireError(error.reason, f"{entry.kind}.{error.detail}") from None
 
-    def from_plain(self, plain: dict[Any, Any], *, other_version: bool = False) -> tuple[MessageKind, object]:
+    def from_plain(self, plain: dict[Any, Any]) -> tuple[MessageKind, object]:
         """Return kind and message of plain values from a peer. Raises WireError."""
         kind = plain.get("kind")
         entry = self._by_kind.get(kind) if isinstance(kind, str) else None
         if entry is None:
             raise WireError("unknown-kind", f"unknown message kind {str(kind)[:40]!r}")
         try:
-            return entry, entry.converter.unpack(plain.get("body"), Budget(other_version=other_version))
+            return entry, entry.converter.unpack(plain.get("body"), Budget())
         except WireError as error:
             raise WireError(error.reason, f"{entry.kind}.{error.detail}") from None
 

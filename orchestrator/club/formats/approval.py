@@ -14,12 +14,11 @@ from typing import Any
 from checkpoint.sealing.charter import short_code
 from orchestrator.club.formats.charters import founding_lines
 from orchestrator.club.formats.notice import Notice
+from orchestrator.migrations.former_foundings import has_code_of_charter
 from orchestrator.migrations.stored_settings import completed, omitted
 
 Terms = Mapping[str, Any]
 
-_TERMS_LEVEL = 17
-"""Before this level, the code of a founding was that of its charter."""
 _FOUNDERS = "founders"
 _CUTS = "cuts"
 _CORPUS = "corpus"
@@ -87,7 +86,7 @@ def approval_code(notice: Notice, approved: Terms | None = None) -> str:
         approved: what this lab has approved before, if anything. A code that it has agreed to never fits other terms.
     """
     is_changed = approved is not None and bool(unapproved_keys(approved, notice))
-    if not is_changed and (notice.labs is None or not notice.labs.declared or notice.level < _TERMS_LEVEL):
+    if not is_changed and (notice.labs is None or not notice.labs.declared or has_code_of_charter(notice.level)):
         return notice.charters[0].code
     return short_code(b"tessera/terms/1\n" + json.dumps(terms_of(notice), sort_keys=True).encode(), 5)
 

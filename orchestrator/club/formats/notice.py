@@ -297,7 +297,7 @@ class Correction:
     has_decided: bool
     """Whether the member has seen a decision of its run."""
     failure: str = ""
-    """Why the member could not start its stage in that run. A host of an earlier release ignores it."""
+    """Why the member could not start its stage in that run."""
 
     def to_bytes(self) -> bytes:
         """Return the correction as it is sent."""

@@ -285,7 +285,7 @@ class SetSettings:
 
 @dataclass(frozen=True)
 class AllowScores:
-    """A member may have scores of any commit of a training run, to evaluate it. Releases before 16 cannot read it."""
+    """A member may have scores of any commit of a training run, to evaluate it."""
 
     run: int
     """The first timeline of the run."""

@@ -142,7 +142,7 @@ class Vote:
 
 @dataclass(frozen=True)
 class Finished:
-    """A lab's machine has seen a training run end. Releases before 0.12.0 pass it on, and do not read it."""
+    """A lab's machine has seen a training run end."""
 
     machine: str
     """The machine's peer id."""
@@ -169,7 +169,7 @@ def _finished_text(club: str, run: int) -> bytes:
 
 @dataclass(frozen=True)
 class Stopped:
-    """The host's `tessera stop`, for labs with several cuts. Releases before 0.12.0 pass it on, and do not read it."""
+    """The host's `tessera stop`, for labs with several cuts."""
 
     machine: str
     """The machine's peer id."""

@@ -73,7 +73,7 @@ class ClubState:
     @cached_property
     def text(self) -> bytes:
         """It without its charters."""
-        # Members of earlier releases must get the same bytes, as long as the club uses nothing that they lack.
+        # Stored votes name the bytes of a state that had none of these fields.
         added = ("settings", "scores", "applied_settings", "later_cuts", "branches", "endorsement")
         unused = {name for name in added if not getattr(self, name)}
         return _STATE.dump_json(self, exclude=unused)

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
+from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, Hello
 from actors.transport.connections.sockets import dial_blocking
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.identity import Identity
@@ -43,7 +44,9 @@ class Network:
             frames = (FrameKind.HELLO, greeter.hello), (FrameKind.NOTICE, request), (FrameKind.BYE, b"")
             try:
                 connection.sendall(b"".join(frame(*one) for one in frames))
-                read_frame(connection)
+                theirs = LINK_MESSAGES.decode(read_frame(connection))
+                if isinstance(theirs, Hello) and theirs.protocol != PROTOCOL:
+                    raise WireError("wrong-version", "a member with another protocol counts as away")
                 return peer_id, read_frame(connection, skips_gossip=True)
             except OSError as error:
                 if peer_id == greeter.identity.peer_id:
@@ -114,7 +117,7 @@ def _is_of_former_host(notice: Notice, charters: Sequence[Charter]) -> bool:
 
 def correct(greeter: Greeter, address: str, correction: Correction, network: Network = NETWORK) -> None:
     """Show this machine's notice to a member that has an older one."""
-    with contextlib.suppress(ConfigError):  # a host of version 0.5.0 takes it for a faulty application
+    with contextlib.suppress(ConfigError):  # any peer can answer with a refusal, which only an applicant has to heed
         _ask(greeter, address, correction.to_bytes(), network=network)
 
 

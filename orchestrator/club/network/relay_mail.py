@@ -70,7 +70,7 @@ def exchange_at_relays(club: ClubFolder, network: Network) -> bool:
     for relay in club.notice.relays:
         try:
             letters = network.exchange_at_relay(identity, relay, letter)
-        except (OSError, ValueError) as error:  # it is off, or of a release before 0.12
+        except (OSError, ValueError) as error:  # it may be off
             log.info("The relay at %s holds no mail: %s", relay, error)
             continue
         is_held = True

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from actors.transport.connections.address import is_loopback, split_address
+from actors.transport.connections.handshake import needed_version
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, Refusal
 from actors.transport.connections.proxy import ProxyError, own_ways
 from actors.transport.connections.sockets import dial_blocking, last_way, own_addresses
@@ -53,9 +54,14 @@ class Greeter:
     """A request to connect to this machine, which follows the greeting."""
 
     @property
-    def hello(self) -> bytes:
+    def own_hello(self) -> Hello:
         """The first message of its connections."""
-        return LINK_MESSAGES.encode(Hello(PROTOCOL, SOFTWARE, self.run_id, Lane.CONTROL, self.name, "", 0, ""))
+        return Hello(PROTOCOL, SOFTWARE, self.run_id, Lane.CONTROL, self.name, "", 0, "")
+
+    @property
+    def hello(self) -> bytes:
+        """The same, encoded."""
+        return LINK_MESSAGES.encode(self.own_hello)
 
     def greet(self, address: str) -> Finding:
         """Connect to a participant, and return whether it accepts this one."""
@@ -103,7 +109,9 @@ class Greeter:
         if not isinstance(theirs, Hello):
             raise WireError("no-hello", "this is no hello")
         if theirs.protocol != PROTOCOL:
-            return f"it has Tessera {theirs.software}, and this is {SOFTWARE}", "Install the version of the run"
+            needed = needed_version(self.own_hello, theirs)
+            cause = f"it has Tessera {theirs.software[:32]}, and this is {SOFTWARE}: both need {needed}"
+            return cause, "Install that version, and repeat the command"
         if theirs.run_id != self.run_id:
             return "another run listens there", "Ask the run's owner for another ticket"
         return "", ""

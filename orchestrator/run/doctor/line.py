@@ -167,7 +167,7 @@ def _read_answer(reader: RecordReader) -> object:
     prefix = read_prefix(head)
     header = memoryview(bytearray(min(prefix.header, MAX_HELLO_BYTES)))
     reader.fill(header)
-    return read_header(LINK_MESSAGES, prefix, header, other_version=True)[1]
+    return read_header(LINK_MESSAGES, prefix, header)[1]
 
 
 def check_line(greeter: Greeter | None, address: str) -> Iterator[Finding]:

@@ -9,7 +9,6 @@ from actors.transport.connections.proxy import ProxyError
 from actors.transport.connections.sockets import last_way
 from actors.transport.security.identity import Identity
 from actors.transport.tunnel.client import check_relay, described, measure_relay
-from actors.transport.tunnel.speed import OLD_RELAY_MBPS
 from orchestrator.run.doctor.finding import Finding, Level, good
 from orchestrator.run.doctor.greeting import PROXY_REMEDY
 from orchestrator.run.doctor.line import rounded
@@ -25,9 +24,6 @@ def relay_finding(relay: str, identity: Identity) -> Finding:
         rates = f"{rounded(line.up_mbps)} Mbit/s up, {rounded(line.down_mbps)} Mbit/s down"
         round_trip = f"a round trip of {rounded(line.round_trip_ms)} ms"
         text = f"it answers{last_way(relay)}: {rates}, and {round_trip}"
-        if line.is_old_relay and max(line.up_mbps, line.down_mbps) > OLD_RELAY_MBPS:
-            text += f". But its version passes on at most {OLD_RELAY_MBPS:g} Mbit/s of a link"
-            return Finding(about, Level.WARNING, text, "Upgrade Tessera on the relay's machine")
         return good(about, text)
     try:
         asyncio.run(check_relay(relay))

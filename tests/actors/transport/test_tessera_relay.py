@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 
 from actors.transport import dialer
-from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.sockets import address_of
 from actors.transport.links import lane, redial
 from actors.transport.relay import forwarding, relayed
@@ -27,7 +26,6 @@ from actors.transport.tunnel.relay_pass import RelayPass
 from actors.transport.tunnel.server import TunnelServer
 from actors.transport.wire.schema import Lane
 from orchestrator.run.doctor import line
-from orchestrator.run.doctor import relay as relay_check
 from orchestrator.run.doctor.finding import Level
 from orchestrator.run.doctor.greeting import Greeter
 from tests.actors.transport.helpers import QUICK, RUN, Bulk, Node, chat, close, introduce, invite, soon, start
@@ -87,10 +85,10 @@ class Club:
 
 
 @contextlib.asynccontextmanager
-async def club_of(folder: Path, *, is_first: bool = True, profile=WIDE, guest_protocol: int = PROTOCOL):
+async def club_of(folder: Path, *, is_first: bool = True, profile=WIDE):
     owner = Owner.load_or_create(folder / "owner")
     names = sorted(("ann", "bob"), key=lambda name: invite(owner, folder, name).peer_id, reverse=not is_first)
-    guest = await start(owner, folder, names[0], profile=profile, protocol=guest_protocol)
+    guest = await start(owner, folder, names[0], profile=profile)
     host = await start(owner, folder, names[1], profile=profile)
     RelayPass.of(host.identity).save(guest.identity.folder)
     budget = RelayBudget(math.inf, math.inf)
@@ -234,17 +232,6 @@ def test_streams_leave_places_at_the_relay_for_other_links(tmp_path, monkeypatch
     asyncio.run(run())
 
 
-def test_a_lab_of_the_last_release_hears_nothing_new_through_the_tunnel(tmp_path, no_punching):
-    async def run():
-        async with club_of(tmp_path, guest_protocol=16) as club:
-            await club.attach(club.host)
-            await club.link(club.address, "")
-            await club.exchange(1 << 20)
-            assert club.streams() == [0, 0] and club.guest.transport.links()[0].state == "direct"
-
-    asyncio.run(run())
-
-
 def test_a_relay_under_a_second_name_is_tried_once(tmp_path, no_punching):
     async def run():
         async with club_of(tmp_path, profile=PATIENT) as club:
@@ -285,22 +272,12 @@ def test_the_doctor_measures_a_relay_by_what_it_passes_on_and_with_a_links_strea
 
     async def run():
         async with club_of(tmp_path) as club:
-            measured = await measure_relay(club.address, club.guest.identity)
+            await measure_relay(club.address, club.guest.identity)
             await until(lambda: not club.budget.total)
-            assert not measured.is_old_relay and len(copies) == 2 * (1 + MAX_RELAYED_STREAMS)
+            assert len(copies) == 2 * (1 + MAX_RELAYED_STREAMS)
             assert club.budget.relayed_bytes == pytest.approx(len(copies) << 16, rel=0.01)
 
     asyncio.run(run())
-
-
-@pytest.mark.parametrize(("mbps", "level"), [(100.0, Level.GOOD), (1300.0, Level.WARNING)])
-def test_the_doctor_says_if_a_relay_of_the_last_release_passes_on_less_than_it_measures(monkeypatch, mbps, level):
-    async def measured(relay, identity):
-        return speed.RelayLine(mbps, mbps, 20.0, is_old_relay=True)
-
-    monkeypatch.setattr(relay_check, "measure_relay", measured)
-    finding = relay_check.relay_finding("127.0.0.1:1", None)
-    assert finding.level is level and ("at most 260 Mbit/s" in finding.text) == (level is Level.WARNING)
 
 
 def test_the_doctor_measures_the_line_to_a_host_through_its_relay(tmp_path, monkeypatch):

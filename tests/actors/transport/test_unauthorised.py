@@ -136,7 +136,7 @@ async def wrong_version(owner: Owner, folder: Path, a: Node, b: Node) -> None:
     refusal = await read_refusal(reader)
     assert refusal.reason == "wrong-version"
     assert (
-        f"has protocol 99 (software 9.9), {b.peer.name} has protocol {PROTOCOL} (software {SOFTWARE})" in refusal.detail
+        f"has Tessera 9.9 (protocol 99), {b.peer.name} has Tessera {SOFTWARE} (protocol {PROTOCOL})" in refusal.detail
     )
     await shut(writer)
 
@@ -227,7 +227,7 @@ def test_both_sides_report_another_run_or_version(tmp_path: Path) -> None:
         await close(a, b)
         return a, b
 
-    for odd, reason in (({"run_id": "run-2"}, "wrong-run"), ({"protocol": PROTOCOL + 2}, "wrong-version")):
+    for odd, reason in (({"run_id": "run-2"}, "wrong-run"), ({"protocol": PROTOCOL + 1}, "wrong-version")):
         nodes = virtually(lambda odd=odd: run(**odd))
         acceptor, dialler = sorted(nodes, key=lambda node: node.peer.peer_id, reverse=True)
         assert set(acceptor.transport.refused) == {reason}

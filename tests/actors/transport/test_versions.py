@@ -1,4 +1,4 @@
-"""Participants with neighbouring protocol versions understand each other, so a run can be upgraded while it trains."""
+"""A release speaks one protocol. `tests/system/test_last_release.py` shows the same with the last release's code."""
 
 from __future__ import annotations
 
@@ -9,23 +9,19 @@ import pytest
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.schema import MessageRegistry
 
-OLD, NEW = MessageRegistry(), MessageRegistry()
+MESSAGES = MessageRegistry()
 
 
-@OLD.message(kind="news")
+@MESSAGES.message(kind="news")
 @dataclass(frozen=True)
-class OldNews:
-    text: str
-
-
-@NEW.message(kind="news")
-@dataclass(frozen=True)
-class NewNews:
+class News:
     text: str
     urgent: bool = False
 
 
-@pytest.mark.parametrize(("body", "other"), [({"urgent": True}, True), ({"text": 1}, True), ({"text": "a"}, False)])
-def test_all_other_differences_are_refused(body: dict[str, object], other: bool) -> None:
+@pytest.mark.parametrize(
+    "body", [{"urgent": True}, {"text": 1, "urgent": True}, {"text": "a"}, {"text": "a", "urgent": True, "more": 1}]
+)
+def test_a_message_with_other_fields_is_refused(body: dict[str, object]) -> None:
     with pytest.raises(WireError):
-        NEW.from_plain({"kind": "news", "body": body}, other_version=other)
+        MESSAGES.from_plain({"kind": "news", "body": body})

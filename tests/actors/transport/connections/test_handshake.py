@@ -66,7 +66,17 @@ def test_reasons_for_refusal_are_checked_in_order() -> None:
 def test_a_refusal_names_both_versions() -> None:
     refusal = check_compatible(OURS, replace(THEIRS, protocol=9, software="7.7"), SMALLER)
     assert refusal is not None
-    assert refusal.detail == "'them' (aaaaaaaa) has protocol 9 (software 7.7), us has protocol 3 (software 0.1.0)"
+    assert refusal.detail.startswith(
+        "'them' (aaaaaaaa) has Tessera 7.7 (protocol 9), us has Tessera 0.1.0 (protocol 3)"
+    )
+
+
+@pytest.mark.parametrize(("protocol", "needed"), [(2, "0.1.0"), (4, "7.7")])
+def test_both_sides_are_told_to_install_the_version_with_the_later_protocol(protocol: int, needed: str) -> None:
+    theirs = replace(THEIRS, protocol=protocol, software="7.7")
+    for refusal in (check_compatible(OURS, theirs, SMALLER), check_compatible(theirs, OURS, OWN)):
+        assert refusal is not None
+        assert f"Both need {needed}: install" in refusal.detail
 
 
 def test_a_refusal_names_both_runs() -> None:
@@ -105,5 +115,6 @@ def test_long_names_in_refusals_are_truncated() -> None:
     wrong_run, wrong_version = details
     assert wrong_run == f"'{'n' * 64}' (aaaaaaaa) belongs to run '{'r' * 64}', us to run 'run'"
     assert wrong_version == (
-        f"'{'n' * 64}' (aaaaaaaa) has protocol 9 (software {'s' * 32}), us has protocol 3 (software 0.1.0)"
+        f"'{'n' * 64}' (aaaaaaaa) has Tessera {'s' * 32} (protocol 9), us has Tessera 0.1.0 (protocol 3). "
+        f"Both need {'s' * 32}: install it, and repeat the command"
     )

@@ -173,7 +173,7 @@ async def test_peers_of_other_runs_and_versions_get_the_reason(tmp_path: Path) -
     owner = Owner.create(tmp_path / "owner")
     async with (
         talkers(tmp_path, "ann", owner=owner) as (ann,),
-        talkers(tmp_path, "old", owner=owner, protocol=PROTOCOL + 2) as (old,),
+        talkers(tmp_path, "old", owner=owner, protocol=PROTOCOL - 1) as (old,),
     ):
         old.send(ann, b"hello")
         await old.heard.until(lambda: bool(old.heard.unreachable), "being told")

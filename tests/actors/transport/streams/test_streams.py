@@ -16,7 +16,7 @@ import pytest
 
 from actors.transport.connections.acceptor import STREAM_BYTE
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import FIRST_WITH_STREAMS, StreamHello, StreamsWanted
+from actors.transport.connections.messages import StreamHello, StreamsWanted
 from actors.transport.connections.peer_usage import WORK_AT_ONCE
 from actors.transport.connections.profile import PROFILES
 from actors.transport.connections.sockets import acked_bytes, delivery_rate, shortest_round_trip_s
@@ -217,14 +217,13 @@ def test_nothing_is_delivered_while_the_connection_is_replaced(tmp_path: Path) -
     virtually(run)
 
 
-@pytest.mark.parametrize("options", [{"protocol": FIRST_WITH_STREAMS - 1}, {"shape": Shape(up_mbps=1000)}])
 @pytest.mark.parametrize("dials", [True, False])
-def test_an_older_peer_or_one_with_a_limited_rate_keeps_two_connections(tmp_path: Path, options, dials) -> None:
+def test_a_peer_with_a_limited_rate_keeps_two_connections(tmp_path: Path, dials) -> None:
     async def run() -> None:
         owner = Owner.create(tmp_path / "owner")
         names = sorted(("ann", "bob"), key=lambda name: Identity.load_or_create(tmp_path / name).peer_id, reverse=dials)
-        new = await start(owner, tmp_path, names[0], profile=WIDE, protocol=FIRST_WITH_STREAMS)
-        other = await start(owner, tmp_path, names[1], profile=WIDE, **options)
+        new = await start(owner, tmp_path, names[0], profile=WIDE)
+        other = await start(owner, tmp_path, names[1], profile=WIDE, shape=Shape(up_mbps=1000))
         introduce(new, other)
         await all_up(new, other)
         await passes(0.2)

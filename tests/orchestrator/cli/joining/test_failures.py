@@ -210,7 +210,7 @@ ANSWERS: dict[str, tuple[Callable[[Path], Callable[[socket.socket], None]], str]
     ),
     "other version": (
         lambda folder: participant(folder, frame(dataclasses.replace(HELLO, protocol=99, software="7.0"))),
-        "it has Tessera 7.0, and this is .* .Install the version of the run",
+        "it has Tessera 7.0, and this is .*: both need 7.0 .Install that version",
     ),
     "refused": (
         lambda folder: participant(folder, frame(Refusal("why", "it is full"), FrameKind.REFUSAL)),

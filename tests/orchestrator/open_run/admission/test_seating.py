@@ -71,7 +71,7 @@ def test_a_home_whose_uplink_has_become_too_thin_frees_its_seat_after_two_rounds
     (seat,) = answers(seating, door, 1, [home(0, 1000)])
     for commit in (8, 16):
         assert not door.dismissal_of(home(0))
-        record = SimpleNamespace(commit=commit, standing_by=((seat.name, 2 * MBIT),))
+        record = commit_record(commit, standing_by=((seat.name, 2 * MBIT),))
         seating.review(door, commit, with_home(seat.name, latest=record))
     assert "uplink of 2 Mbit/s" in door.dismissal_of(home(0))
 
@@ -89,7 +89,7 @@ def test_a_line_that_is_fast_only_in_bursts_waits_twice_as_long_each_time(door):
     for hours in (1, 2, 4):
         (seat,) = answers(seating, door, now, [home(0, 1000)])
         for commit in (8, 16):
-            record = SimpleNamespace(commit=commit, standing_by=((seat.name, 2 * MBIT),))
+            record = commit_record(commit, standing_by=((seat.name, 2 * MBIT),))
             seating.review(door, now, with_home(seat.name, latest=record))
         now += 3600 * hours + 1
         assert isinstance(answers(seating, door, now - 2, [home(0, 1000)])[0], Refused)
