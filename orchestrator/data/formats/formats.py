@@ -111,6 +111,8 @@ FORMATS = (
     Format("an old office file", (".xls", ".ppt"), advice="export it as text or CSV"),
     Format("rich text", (".rtf",), _begins(rb"\{\\rtf1"), advice=_EXPORT),
     PDF,
+    # gzip's level 0 leaves a text as it is, between a few bytes of its own.
+    Format("compressed with gzip", (), _begins(rb"\x1f\x8b"), advice="do so only once and end its name with .gz"),
     Format("compressed with lz4", (".lz4",), advice=_DECOMPRESS),
     Format("compressed with compress", (".z",), advice=_DECOMPRESS),
     Format("compressed with brotli", (".br",), advice=_DECOMPRESS),

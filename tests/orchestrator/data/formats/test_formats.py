@@ -295,3 +295,8 @@ def test_plain_text_loads_no_other_reader(tmp_path: Path) -> None:
     readers = {format.reader.partition(":")[0] for format in vars(formats).values() if isinstance(format, Format)}
     assert readers & set(loaded) == {formats.__name__, formats.TEXT.reader.partition(":")[0]}
     assert not [name for name in loaded if name.endswith((".pdf", ".chatgpt", ".whatsapp", ".dialogues"))]
+
+
+def test_gzip_that_compresses_nothing_does_not_pass_for_text(tmp_path: Path) -> None:
+    packed = gzip.compress("Grüße aus Köln\n".encode() * 1000, 0)
+    assert "end its name with .gz" in refusal(tmp_path / "poem.txt", packed)
