@@ -49,7 +49,7 @@ def train_step(mesh, microbatches, dying=None):
         losses[index] = send_through(route, index, microbatches[index], 1 / len(microbatches), repeated)
         if dying in route:  # gossip notices that: actors/membership/
             mesh[route.index(dying)].remove(dying)
-            waiting += dying.counted  # its sum is lost with it: actors/steps/planning/counted_microbatches.py
+            waiting += dying.counted  # its sum is lost with it: actors/steps/planning/member_reports.py
 
     # The replicas of each stage add their weighted gradients to the average: actors/steps/averaging/allreduce.py.
     averages = []

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from actors.club.agreed_file import Agreed, requested_commits
-from actors.steps.consensus.change_order import ChangeOrder
+from actors.steps.consensus.membership_messages import ChangeOrder
 from actors.steps.core.steering_rules import commit_to_return_to, is_valid, owners_changes
 from actors.steps.core.step_state import StepContext
 from checkpoint.format.names import CheckpointId

@@ -12,8 +12,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import FoundersWait, ParticipantExtension, ParticipantParts
 from actors.participant.storage.state_dir import NOTICE, removed_machines
-from actors.steps.consensus.change_order import ChangeOrder
-from actors.steps.consensus.membership_messages import ChangeSettings
+from actors.steps.consensus.membership_messages import ChangeOrder, ChangeSettings
 from actors.steps.core import events
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.step_state import StepContext

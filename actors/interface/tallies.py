@@ -12,8 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from actors.steps.schema.digest import digest
-from actors.steps.schema.message import ADDED
+from actors.steps.schema.message import ADDED, digest
 
 PAGE_ROWS = 256
 """Rows that are signed and sent together."""

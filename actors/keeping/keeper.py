@@ -15,7 +15,7 @@ from actors.keeping.listing import DISK, MAX_LISTING_BYTES, Blob, Files, FilesKe
 from actors.run_events.checkpoints import CopyDamaged
 from actors.steps.core import events
 from actors.steps.core.effects import Notify, Send
-from actors.steps.state_transfer.download import Download, page
+from actors.steps.state_transfer.chunk_fetch import Download, page
 from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, StateChunk, TransferKind
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.bundles import TEXTS

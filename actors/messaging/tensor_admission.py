@@ -17,8 +17,7 @@ from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.schema.message import Message
-from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
-from actors.steps.state_transfer.download import FILE_CHUNK_BYTES
+from actors.steps.state_transfer.chunk_fetch import FILE_CHUNK_BYTES, Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import StateChunk, TransferKind, transfer_kind
 from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype

@@ -32,11 +32,11 @@ from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CopiesNotKept, CopyDamaged
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.core import effects, events
-from actors.steps.core.named_manifests import known_manifests
 from actors.steps.core.shard_jobs import ChunkOf, Payload
-from actors.steps.core.state_deadlines import load_allowance_s
 from actors.steps.core.step_state import StepContext
-from actors.steps.state_transfer.download import FILE_CHUNK_BYTES
+from actors.steps.core.store_access import known_manifests
+from actors.steps.durability.last_save import load_allowance_s
+from actors.steps.state_transfer.chunk_fetch import FILE_CHUNK_BYTES
 from actors.steps.state_transfer.messages import StateChunk
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import StoreError

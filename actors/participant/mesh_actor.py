@@ -23,8 +23,8 @@ from actors.shards.actor_log import describe_stage, keep_logging
 from actors.shards.blocked_signals import unblock_signals
 from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import FreeMemory, free_memory
-from actors.steps.consensus.change_order import ChangeOrder
-from actors.steps.consensus.pardon import Pardon
+from actors.steps.consensus.evidence import Pardon
+from actors.steps.consensus.membership_messages import ChangeOrder
 from actors.steps.durability.last_save import longest_stop_s
 from sharding.zero.heap import keep_heap
 

@@ -14,8 +14,8 @@ from actors.participant.keeping_driver import IMPOSSIBLE_S, LOOK_S, KeepingDrive
 from actors.run_events.base import RunEvent
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Payload
-from actors.steps.core.state_deadlines import load_allowance_s
 from actors.steps.core.step_state import StepContext
+from actors.steps.durability.last_save import load_allowance_s
 from checkpoint.catalog import CheckpointState, inspect
 from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId

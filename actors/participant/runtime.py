@@ -49,16 +49,16 @@ from actors.run_events.participant import ProcessRestarted, StageRequested, Stag
 from actors.run_events.storage import VoteCopied
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
-from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.contributors import MachineName, is_contributor_ticket
+from actors.steps.consensus.evidence import Pardon
 from actors.steps.consensus.membership_messages import (
+    ChangeOrder,
     ChangeSettings,
     GrantPardon,
     RemoveVoters,
     removal_text,
 )
-from actors.steps.consensus.pardon import Pardon
 from actors.steps.core import events
 from actors.steps.core.store_access import has_store
 from actors.steps.protocol import StepProtocol

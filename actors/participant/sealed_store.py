@@ -26,9 +26,8 @@ from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, Truste
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core import effects, events
-from actors.steps.core.named_manifests import known_manifests
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store
+from actors.steps.core.store_access import has_store, known_manifests
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId

@@ -13,8 +13,8 @@ from itertools import count
 
 import msgpack
 
+from actors.steps.consensus.decision import thinned
 from actors.steps.consensus.proof import ProvenDecision
-from actors.steps.consensus.thinning import thinned
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
 from actors.unpacking import unpack_untrusted

@@ -13,7 +13,7 @@ from typing import Protocol
 from actors.interface.spec import ParticipantSpec
 from actors.shards.group import JobResult, ShardTimes
 from actors.steps.consensus.commit_record import MAX_SLICES, WORK, DeviceState, LineState, StepProfile, StepTimeline
-from actors.steps.core.round_bounds import is_due
+from actors.steps.core.setup import is_due
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.shaping import Bucket

@@ -26,8 +26,7 @@ from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.member.roster_transfer import RosterTransfer
-from actors.steps.member.thin_messages import CARRIERS, ThinMessages
+from actors.steps.member.thin_messages import CARRIERS, RosterTransfer, ThinMessages
 from actors.steps.pipeline.messages import Forward
 from actors.steps.schema.message import AskingMessage, Channel, Message, SlotMessage, StepMessage
 from actors.steps.sender_rules import Rule, all_rules

@@ -10,8 +10,7 @@ from dataclasses import replace
 
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import StepProfile, Traffic
-from actors.steps.consensus.committed_view import CommittedView, Voter
-from actors.steps.consensus.committee import with_founding_committee
+from actors.steps.consensus.committed_view import CommittedView, Voter, with_founding_committee
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import LabsAwaited, StartAveraging
 from actors.steps.consensus.membership_messages import RemoveVoters
@@ -26,41 +25,33 @@ from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.dispatcher import Arrange, Dispatcher
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.holding_record import HoldingRecord
-from actors.steps.durability.local_snapshots import LocalSnapshots
-from actors.steps.durability.pause_snapshots import PauseSnapshots
+from actors.steps.durability.local_snapshots import LocalSnapshots, PauseSnapshots
 from actors.steps.extension import CoreParts, extensions_of
 from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.leadership.quorum import Quorum
-from actors.steps.member.absent_voters import AbsentVoters
-from actors.steps.member.acceptor import PaxosAcceptor
-from actors.steps.member.awaited_labs import AwaitedLabs
+from actors.steps.leadership.leader_election import AbsentVoters, LeaderElection, Quorum
+from actors.steps.member.acceptor import PaxosAcceptor, ProposalCheck
 from actors.steps.member.copied_vote import CopiedVote
 from actors.steps.member.decision_log import DecisionLog
-from actors.steps.member.departure import Departure
-from actors.steps.member.details_transfer import DetailsTransfer, is_about_details
+from actors.steps.member.departure import Departure, GoingAway, Handover, Interruption
 from actors.steps.member.glitches import FaultKeeper, Glitches
-from actors.steps.member.going_away import GoingAway
-from actors.steps.member.handover import Handover
-from actors.steps.member.interruption import Interruption
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.plan_follower import PlanFollower
-from actors.steps.member.proposal_check import ProposalCheck
-from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.setting_changes import SettingChanges
 from actors.steps.member.stage_state import StageState
+from actors.steps.member.thin_messages import DetailsTransfer, RosterTransfer, is_about_details
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.rounds.choice import RoundKinds
 from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.shared.kind import RoundKinds
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.sender_rules import order_rule
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.provider import StateProvider
 from actors.steps.state_transfer.weight_transfer import WeightFetcher, WeightProvider
-from actors.steps.view_change.empty_stages import EmptyStages
+from actors.steps.view_change.lost_stage import AwaitedLabs
+from actors.steps.view_change.view_change import EmptyStages
 
 NO_DECISION = Decision(-1, -1, (), -1)
 """What a process starts with that does not know the run's state: any decision is newer."""

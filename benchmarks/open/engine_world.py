@@ -16,7 +16,7 @@ from actors.run_events.flow import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.core import effects
-from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.fault_record import Fault
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward

@@ -14,23 +14,21 @@ from actors.messaging.registry import build_registry
 from actors.migrations.levels import LAST_LEVEL
 from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.commit_record import MAX_SLICES, StepProfile, StepTimeline, Traffic
-from actors.steps.consensus.committed_view import Voter
-from actors.steps.consensus.committee import COMMITTEE_SIZE
-from actors.steps.consensus.decision import Decision, MemberReport
+from actors.steps.consensus.committed_view import COMMITTEE_SIZE, Voter
+from actors.steps.consensus.decision import Decision, MemberReport, thinned
 from actors.steps.consensus.leader_messages import ReadyToCommit, ReportUpdate, StartAveraging
 from actors.steps.consensus.messages import Accept, Decided, Promise
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import Proof
-from actors.steps.consensus.thinning import thinned
 from actors.steps.member.self_report import packed_report
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.exact.averages import AveragingRounds
 from actors.steps.rounds.exact.planner import Planner, RemainingWork
+from actors.steps.rounds.shared.averages import AveragingRounds
 from actors.steps.rounds.shared.cut_orders import cut_averaging, cut_plan
+from actors.steps.schema.message import MAX_BYTES, size_of
 from actors.steps.schema.packed_work import PackedWork
-from actors.steps.schema.size import MAX_BYTES, size_of
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig
 from tests.worlds.steps.world import step_setup

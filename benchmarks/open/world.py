@@ -35,7 +35,7 @@ from actors.steps.core.shard_jobs import COUNTED, JobKind, Purpose
 from actors.steps.open_run.flowing.messages import CodecSums, SumTerm
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.protocol import StepProtocol
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from actors.transport.links.busy_time import BusyTime, DownloadTime, LineTime
 from benchmarks.open.open_run import OpenRun, ShardSeconds

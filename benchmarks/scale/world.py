@@ -28,7 +28,7 @@ from actors.steps.core.arrays import KeptGradient
 from actors.steps.core.shard_jobs import ChunkOf, JobKind, TokensOf
 from actors.steps.protocol import StepProtocol
 from actors.steps.schema.message import Channel
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from actors.transport.security.identity import is_signed
 from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality

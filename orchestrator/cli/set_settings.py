@@ -12,7 +12,7 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import joined_folders
-from actors.steps.consensus.change_order import ChangeOrder
+from actors.steps.consensus.membership_messages import ChangeOrder
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.people.setting_requests import SettingRequests
 from orchestrator.club.short_visits import exchange_mail, send_mail

@@ -13,7 +13,7 @@ from tests.docs.pages import ROOT
 LIMITS = {
     "run": {
         "members up to which a door admits": "orchestrator/open_run/admission/capacity.py:MAX_MEMBERS",
-        "seats of an open stage, with flowing rounds": "actors/steps/consensus/flow_orders.py:MOST_STAGE_SEATS",
+        "seats of an open stage, with flowing rounds": "actors/steps/consensus/planned_route.py:MOST_STAGE_SEATS",
         "machines in a door's queue": "orchestrator/open_run/admission/door.py:MAX_WAITING",
         "of those, from one address": "orchestrator/open_run/admission/door.py:MAX_PER_SOURCE",
         "microbatches of a round, times stages": "actors/steps/schema/packed_work.py:MAX_CELLS",
@@ -22,8 +22,8 @@ LIMITS = {
         "revocations": "actors/membership/revocations.py:MAX_REVOCATIONS",
         "rollbacks, until a resume": "actors/steps/consensus/timeline.py:MAX_ROLLBACKS",
         "timelines, of which a switch uses two": "checkpoint/format/names.py:MAX_TIMELINE",
-        "pardoned machines, until a resume": "actors/steps/consensus/pardon.py:MAX_PARDONED",
-        "changes by `tessera set`, until a resume": "actors/steps/consensus/change_order.py:MAX_CHANGES",
+        "pardoned machines, until a resume": "actors/steps/consensus/evidence.py:MAX_PARDONED",
+        "changes by `tessera set`, until a resume": "actors/steps/consensus/membership_messages.py:MAX_CHANGES",
     },
     "data": {
         "a row": "orchestrator/data/rows/limits.py:MAX_ROW_BYTES bytes",

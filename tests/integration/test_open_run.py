@@ -11,11 +11,10 @@ from actors.steps.averaging.messages import PartSize
 from actors.steps.core import effects, verdict
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.open_run.flowing import clipping
-from actors.steps.open_run.flowing.ledger import RoundLedger
+from actors.steps.open_run.flowing.ledger import RoundLedger, trace_of
 from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.open_run.flowing.part_rules import FlowPartRules
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
-from actors.steps.open_run.flowing.trace import trace_of
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from sharding.plan.steering import Change

@@ -9,8 +9,7 @@ import pytest
 from actors.steps.checks.messages import Accusation
 from actors.steps.consensus.evidence import Evidence, PartFinding
 from actors.steps.core.events import Received
-from actors.steps.core.pardon_rules import pardons_error
-from actors.steps.core.verdict import convictions_error, signed
+from actors.steps.core.verdict import convictions_error, pardons_error, signed
 from orchestrator.cli.pardon import pardon_for
 from orchestrator.config.run_config import ConfigError
 from tests.worlds.months.audit import audit

@@ -14,7 +14,7 @@ import pytest
 
 from actors.interface.spec import ParticipantSpec
 from actors.steps.core import effects
-from actors.steps.planning.counted_microbatches import CountedMicrobatches
+from actors.steps.planning.member_reports import CountedMicrobatches
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.reference.local_steps import ReplicatedModel

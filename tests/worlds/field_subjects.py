@@ -15,15 +15,13 @@ from actors.steps.averaging import messages as averaging
 from actors.steps.checks import messages as checks
 from actors.steps.consensus import leader_messages as leading
 from actors.steps.consensus import membership_messages as membership
+from actors.steps.consensus import messages as details
 from actors.steps.consensus import messages as voting
-from actors.steps.consensus import transfer_messages as details
 from actors.steps.consensus.acceptor_state import Proposal
-from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import StepProfile, StepTimeline, Traffic
 from actors.steps.consensus.decision import MemberReport, UnusableCheckpoint
 from actors.steps.consensus.evidence import PartFinding, SignedAnswer, TwinFinding
-from actors.steps.consensus.flow_orders import FlowState
-from actors.steps.consensus.planned_route import PlannedRoute, RouteTable
+from actors.steps.consensus.planned_route import Attempt, FlowState, PlannedRoute, RouteTable
 from actors.steps.durability import messages as durability
 from actors.steps.large_mesh import messages as forwarding
 from actors.steps.open_run.flowing import messages as open_run

@@ -9,7 +9,7 @@ from blake3 import blake3
 
 from actors.inference.accounting.messages import VocabularyOffer, VocabularyWanted
 from actors.steps.core.effects import Send
-from actors.steps.state_transfer.download import PAGE_BYTES, Download, page
+from actors.steps.state_transfer.chunk_fetch import PAGE_BYTES, Download, page
 from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, TransferKind
 
 PART_BYTES = PAGE_BYTES

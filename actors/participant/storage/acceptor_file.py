@@ -24,10 +24,9 @@ import msgpack
 
 from actors.participant.storage.vote_stamp import VoteStamp
 from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
-from actors.steps.consensus.decision import NO_ROSTER, Decision
+from actors.steps.consensus.decision import NO_ROSTER, Decision, restored, thinned
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import Roster, RosterChange
-from actors.steps.consensus.thinning import restored, thinned
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, Converter, converter_for
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder

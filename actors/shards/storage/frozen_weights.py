@@ -13,7 +13,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.shards.storage.state_saver import states_folder
 from actors.steps.core.arrays import Float32, average_digest, digest
 from actors.steps.core.effects import KeepWeights, StoreWeights
-from actors.steps.state_transfer.chunks import weights_chunking
+from actors.steps.state_transfer.chunk_fetch import weights_chunking
 from actors.steps.state_transfer.messages import WeightsOffer
 from checkpoint.states.large_files import delete_large_file
 from sharding.pretrained.files import SINGLE

@@ -18,7 +18,7 @@ from actors.shards.storage.rank_exchange import open_exchange
 from actors.shards.storage.shared_reads import SharedReads
 from actors.shards.storage.stored_rounds import apply_stored_round
 from actors.steps.core.effects import ExportState, SaveSnapshot
-from actors.steps.state_transfer.chunks import state_chunk_size
+from actors.steps.state_transfer.chunk_fetch import state_chunk_size
 from checkpoint.format.errors import DivergedError
 from checkpoint.format.slices import TensorSlice
 from checkpoint.format.tensor_entry import all_finite

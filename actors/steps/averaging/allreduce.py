@@ -34,9 +34,9 @@ import numpy as np
 from actors.steps.averaging.formats import AverageFormat, ExactFormat, RoundedFormat, squares_of
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
+from actors.steps.consensus.evidence import SignedSum
 from actors.steps.core.arrays import Chunk, Float32, average_digest, digest
 from actors.steps.core.policies import ReduceTree
-from actors.steps.schema.signed_sum import SignedSum
 
 T = TypeVar("T")
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import ClassVar
 
+from actors.steps.consensus.evidence import SignedSum
 from actors.steps.schema.message import ADDED, Channel, StepMessage
-from actors.steps.schema.signed_sum import SignedSum
 
 
 class AllReducePhase(StrEnum):

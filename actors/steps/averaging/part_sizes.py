@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from actors.run_events.checks import PartRefused
 from actors.steps.averaging.messages import PartSize
-from actors.steps.consensus.receipts import Work
+from actors.steps.consensus.proof import Work
 from actors.steps.core.step_state import StepContext
 
 # A part may be as large as all others together: but always this many times the largest, and never more than that.

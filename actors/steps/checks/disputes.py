@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from actors.run_events.checks import PartDisputed, RoundDisputed, WorkDisputed
 from actors.steps.checks.messages import Dispute
-from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.fault_record import Fault
 from actors.steps.core.founders import is_contributor
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from actors.steps.checks.convictions import Convictions
+from actors.steps.checks.convictions import Convictions, PartAccusations
 from actors.steps.checks.disputes import Disputes
-from actors.steps.checks.part_accusations import PartAccusations
 from actors.steps.checks.records import Records
 from actors.steps.checks.twin import Twin
 from actors.steps.checks.witness import Witness
-from actors.steps.consensus.evidence import Evidence
-from actors.steps.consensus.pardon import Pardon
+from actors.steps.consensus.evidence import Evidence, Pardon
 from actors.steps.core.part import Part
 from actors.steps.core.policies import CheckFindings
 from actors.steps.core.step_state import StepContext

@@ -19,7 +19,7 @@ from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.verdict import differs, distance, is_signed, signed
-from actors.steps.schema.digest import digest
+from actors.steps.schema.message import digest
 
 # Checks of one witness at a time, and bytes of the tensors of all. Further ones are declined.
 MAX_OPEN = 16

@@ -5,15 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.flow_orders import FlowAverage
-from actors.steps.consensus.planned_route import PlanNumber, RouteTable, SlowLink
-from actors.steps.schema.bitmap import from_bitmap
+from actors.steps.consensus.evidence import SignedSum
+from actors.steps.consensus.planned_route import Attempt, FlowAverage, PlanNumber, RouteTable, SlowLink
 from actors.steps.schema.message import ADDED, Message, SlotMessage
-from actors.steps.schema.packed_work import PackedWork
-from actors.steps.schema.signed_sum import SignedSum
+from actors.steps.schema.packed_work import PackedWork, from_bitmap
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 

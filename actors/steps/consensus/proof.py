@@ -8,7 +8,7 @@ A signed receipt confirms who has counted which microbatches in a step: see `rec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property, partial
@@ -16,11 +16,9 @@ from typing import Protocol
 
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision, Equivocation, SignedProposal
+from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.steps.consensus.receipts import Work, expected_work
-from actors.steps.schema.digest import digest
-from actors.steps.schema.signed_sum import SignedSum
-from actors.steps.schema.size import size_of
+from actors.steps.schema.message import digest, size_of
 
 MAX_VIEW_CHANGES = 16
 """Changes of view that are kept for participants that missed them. One that has missed more needs two others that agree
@@ -190,7 +188,7 @@ class DecisionProofs:
         self, slot: int, work: Work, stages: Mapping[str, int], receipts: Mapping[str, bytes], *, flows: bool = False
     ) -> set[str]:
         """Return the peers whose receipt agrees with a step's work. `stages`: of all who took part."""
-        expected = expected_work(work, stages, receipts, flows=flows)
+        expected = _expected_work(work, stages, receipts, flows=flows)
         return {peer for peer, seen in expected.items() if self.is_receipt(slot, seen, peer, receipts[peer])}
 
     def _receipt(self, slot: int, counted: Work) -> bytes:
@@ -324,3 +322,46 @@ def named(view: CommittedView, message: RemoveVoters) -> frozenset[str]:
         return frozenset()
     members = (one for one in view.members if one.since <= message.view_number)  # others were admitted again since
     return frozenset(one.peer_id for one in members if message.voters.get(one.peer_id) == one.generation)
+
+
+# What a receipt is about. Pure functions.
+#
+# A participant signs the microbatches that it has counted in a step, and with whom in the stages beside it has shared
+# each. So it needs to know nothing about others, and anyone with the step's record can check it.
+
+
+Work = Mapping[str, tuple[int, ...]]
+"""Peer id -> the microbatches that it has counted in a step, in their order."""
+
+
+def seen_work(me: str, stage: int, routes: Mapping[int, Sequence[str]], *, whole_routes: bool = False) -> Work:
+    """Return what a participant signs. `routes`: each microbatch that it has counted -> its replicas, by stage.
+
+    In a flowing round, the last stage signs `whole_routes`, since a member's neighbours may all be lost.
+    """
+    seen: dict[str, list[int]] = {me: []}
+    for index in sorted(routes):
+        for peer in routes[index][0 if whole_routes else max(0, stage - 1) : stage + 2]:
+            seen.setdefault(peer, []).append(index)
+    return {peer: tuple(indices) for peer, indices in seen.items()}
+
+
+def _expected_work(
+    work: Work, stages: Mapping[str, int], peers: Iterable[str], *, flows: bool = False
+) -> dict[str, Work]:
+    """Return what each of some peers has signed if all of `work` is true. `stages`: peer id -> its stage."""
+    count = max(stages.values(), default=0) + 1
+    routes: dict[int, list[str]] = {}
+    for peer, indices in work.items():
+        for index in indices if peer in stages else ():
+            routes.setdefault(index, [""] * count)[stages[peer]] = peer
+    return {
+        peer: seen_work(
+            peer,
+            stages[peer],
+            {index: routes[index] for index in work.get(peer, ())},
+            whole_routes=flows and stages[peer] == count - 1,
+        )
+        for peer in peers
+        if peer in stages
+    }

@@ -1,12 +1,109 @@
-"""The one record of what each member has cost the run, and of who is suspended for it. Pure."""
+"""Faults of members: their kinds, the record that turns repeated ones into suspensions, and how people read it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from enum import Enum
 
-from actors.steps.consensus.commit_record import FaultEntry
-from actors.steps.core.fault_kinds import MAX_STRIKES, USUAL_ROUNDS, Fault
+from actors.steps.consensus.commit_record import CommitRecord, FaultEntry
+
+# The faults that a member can have: what its owner is told, and how soon each leads to a suspension.
+
+
+USUAL_ROUNDS = 7
+"""The rounds for which a fault that has come back suspends a contributor. Each new try can cost the run a third of a
+round, so a shorter time would let one machine take more than a twentieth of its speed."""
+FIRST_SUSPENSION = 4
+"""The rounds for which glitches first suspend a member, with the one under way."""
+MAX_STRIKES = 3
+"""The number of recent glitches that it takes."""
+
+
+class Fault(Enum):
+    """Why a member gets no work. The value is what it is told."""
+
+    SILENT = "its microbatches do not come back"
+    UPLINK = "it has missed the deadline of the average, and gets work again when its link is fast enough"
+    LOSSES = "its microbatches have clearly higher losses than those of its peers"
+    SPOILT = "values that are not finite keep arising on its routes"
+    WRONG = "what it has sent does not fit the round"
+    OVERSIZED = "its values have made the average far too large"
+    THIN = "its part would lengthen each round by more than its work saves"
+    """This one costs the run nothing, and is never entered: the member only stands by."""
+    NOT_FINITE = "its values are repeatedly not finite"
+    SLOW = "its microbatches keep coming back late"
+    HOLDS_UP = "a whole step has had to wait for it"
+    UNFINISHED = "its work keeps being lost before the end of a round"
+    NO_LOG = "it keeps computing without telling the leader what it has computed"
+    STALLS = "it keeps holding up the average"
+    EXCLUDED = "steps keep having to go on without it"
+    WRONG_AVERAGE = "it has sent or reported another average than the founders have"
+    OTHER_AVERAGE = "it keeps ending rounds with other values than the founders have"
+    """The owner of a chunk may be the cause. After the first one, sums are signed for a round, which shows that."""
+    UNCONFIRMED = "it keeps reporting faults of others that nobody confirms"
+    DISRUPTS = "its reports keep forcing new plans"
+    FALSE_CLAIM = "it keeps claiming what cannot be true"
+    VALIDATION = "it spoils the microbatches of validations"
+
+    @property
+    def may_be_uplink(self) -> bool:
+        """Whether the member has to measure its uplink again before it gets work."""
+        return self in (Fault.SILENT, Fault.UPLINK, Fault.THIN)
+
+    @property
+    def rule(self) -> FaultRule:
+        """What follows from it."""
+        return _RULES[self]
+
+
+@dataclass(frozen=True)
+class FaultRule:
+    """What follows from a kind of fault."""
+
+    advice: str
+    """What the machine's owner should do."""
+    strikes: int = 2
+    """The number of recent faults, this one included, that suspend a member."""
+    rounds: int = USUAL_ROUNDS
+    """The least number of whole rounds for which it is suspended then."""
+    suspends_founders: bool = False
+    may_pass: bool = False
+    """Whether a healthy machine can have it for a night, through its link or other programs."""
+
+
+_LINK = "Check the machine's connection, and that it does not sleep or restart"
+_LOAD = "Check whether other programs use its card or its connection"
+_CARD = "Check the card's cooling and clock rates, and that Tessera is unchanged"
+_PROGRAM = "Check that the machine runs an unchanged release of Tessera"
+_FIREWALL = "Check the machine's firewall and router, and that Tessera is unchanged"
+
+_RULES = {
+    Fault.SILENT: FaultRule(_LOAD, strikes=1, rounds=1, may_pass=True),
+    Fault.UPLINK: FaultRule(_LOAD, strikes=1, rounds=1, suspends_founders=True, may_pass=True),
+    Fault.LOSSES: FaultRule(_CARD, strikes=1, rounds=16),
+    Fault.SPOILT: FaultRule(_CARD, strikes=1, rounds=16),
+    Fault.WRONG: FaultRule(_PROGRAM, strikes=1, rounds=1, suspends_founders=True),
+    Fault.OVERSIZED: FaultRule(_CARD, strikes=1, rounds=1),
+    Fault.THIN: FaultRule(_LOAD),
+    Fault.NOT_FINITE: FaultRule(_CARD, strikes=MAX_STRIKES, rounds=FIRST_SUSPENSION, suspends_founders=True),
+    Fault.SLOW: FaultRule(_LOAD, may_pass=True),
+    Fault.HOLDS_UP: FaultRule(_LOAD, strikes=1, may_pass=True),
+    Fault.UNFINISHED: FaultRule(_LINK, may_pass=True),
+    Fault.NO_LOG: FaultRule(_PROGRAM),
+    Fault.STALLS: FaultRule(_LINK, may_pass=True),
+    Fault.EXCLUDED: FaultRule(_PROGRAM),
+    Fault.WRONG_AVERAGE: FaultRule(_PROGRAM, strikes=1),
+    Fault.OTHER_AVERAGE: FaultRule(_CARD),
+    Fault.UNCONFIRMED: FaultRule(_FIREWALL, may_pass=True),
+    Fault.DISRUPTS: FaultRule(_LINK, may_pass=True),
+    Fault.VALIDATION: FaultRule(_CARD, strikes=1),
+    Fault.FALSE_CLAIM: FaultRule(_PROGRAM),
+}
+
+
+# The one record of what each member has cost the run, and of who is suspended for it. Pure.
+
 
 REMEMBERED_ROUNDS = 20
 """A fault counts for this many rounds, and so does a suspension that has ended. A round may be a single step."""
@@ -186,3 +283,45 @@ class FaultRecord:
                 entry.is_suspended,
                 entry.suspensions,
             )
+
+
+# The suspensions in a commit's record, as the door and people read them.
+
+
+@dataclass(frozen=True)
+class Suspension:
+    """A contributor's machine that gets no work."""
+
+    name: str
+    fault: Fault
+    rounds: int
+    """The length of the suspension."""
+    rounds_left: int
+    """The rounds that it still sits out; 0 if it only waits for its link to recover."""
+
+    @property
+    def length(self) -> str:
+        """How long it goes on, as words that follow "is suspended"."""
+        if not self.rounds_left:
+            return "until its link recovers"
+        return "for the next round" if self.rounds_left == 1 else f"for {self.rounds_left:,} more rounds"
+
+    @property
+    def reason(self) -> str:
+        """Why, and what its owner should check."""
+        return f"{self.fault.value}. {self.fault.rule.advice}"
+
+    @property
+    def text(self) -> str:
+        """All of it, as words that follow "this machine"."""
+        return f"is suspended {self.length}, because {self.reason}"
+
+
+def suspensions_in(record: CommitRecord | None) -> dict[str, Suspension]:
+    """Return name -> its suspension, for those that go on after a commit."""
+    found = {}
+    for entry in record.faults if record else ():
+        if entry.is_suspended and entry.returns_in != 1:
+            fault = Fault.__members__.get(entry.fault, Fault.WRONG)
+            found[entry.name] = Suspension(entry.name, fault, entry.rounds, max(0, entry.returns_in - 1))
+    return found

@@ -12,14 +12,12 @@ from typing import Protocol
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.evidence import Evidence
+from actors.steps.consensus.evidence import Evidence, Pardon
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.connected_workers import Unreachable
 from actors.steps.core.effects import Effect, Send
-from actors.steps.core.fault_kinds import Fault
-from actors.steps.core.route_choice import RouteChoice
+from actors.steps.core.fault_record import Fault
+from actors.steps.core.route_choice import RouteChoice, Unreachable
 
 
 class ValidationPolicy:

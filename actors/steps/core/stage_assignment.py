@@ -8,17 +8,19 @@ together with what they have held in earlier runs: see `consensus/holdings.py`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import accumulate
 
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.holdings import group_of, layers_held
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.core.founders import is_contributor
-from actors.steps.core.pipeline_rates import carried_speeds
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.step_state import StepContext
+from checkpoint.format.holdings import Holdings
+from sharding.plan.layer_shares import LayerShares
 from sharding.plan.partition import is_within
 
 Log = dict[str, tuple[int, ...]]
@@ -50,14 +52,14 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
     if stage in decision.reserved and peer in decision.contributors:
         return False
     if stage in decision.reserved and setup.checkpoint.is_sealed:  # false names give a site all other stages
-        held = layers_held(decision, model, group_of(decision, peer))
+        held = _layers_held(decision, model, group_of(decision, peer))
         lacking = model.layers(decision.reserved) - held
         if len(decision.reserved) > 1 and lacking and lacking <= model.layers([stage]):
             return False
     if not allowed(setup, (*decision.assignments.get(peer, ()), stage)) or not setup.admits(peer, stage):
         return False
     return setup.stages == 1 or all(
-        stage in given.get(holder, ()) or model.allows(layers_held(decision, model, holder) | model.layers([stage]))
+        stage in given.get(holder, ()) or model.allows(_layers_held(decision, model, holder) | model.layers([stage]))
         for holder in {peer, group_of(decision, peer)}
     )
 
@@ -82,7 +84,7 @@ def founders_above_share(setup: StepSetup, first: Decision, founders: Log) -> tu
     founding = replace(first, assignments=founders, tickets={}, groups=groups)
     model = setup.layers
     stages = {**founders, **founding.stages_by_group}
-    above = [holder for holder in sorted(stages) if not model.allows(layers_held(founding, model, holder))]
+    above = [holder for holder in sorted(stages) if not model.allows(_layers_held(founding, model, holder))]
     return tuple((holder, tuple(sorted(stages[holder]))) for holder in above) if setup.stages > 1 else ()
 
 
@@ -242,3 +244,108 @@ def pending(context: StepContext) -> list[str]:
     here = context.decision.assignments.keys() & context.peers.reachable - context.decision.liars_removed.keys()
     here -= set(context.decision.convicted)
     return [peer for peer in context.decision.assignments if context.view.member(peer) is None and peer in here]
+
+
+# Which layers a key or group has ever held by a decision, and whether it may have more. Pure functions.
+
+
+def group_of(decision: Decision, peer: str) -> str:
+    """Return who has one share of the model with a peer: its site or delegate, else its tickets' group, its ticket, or
+    the peer itself."""
+    return decision.group_by_peer.get(peer, peer)
+
+
+def holdings_of(decision: Decision, model: LayerShares) -> Holdings:
+    """Return what was held before this run, and all that it has assigned. A key takes its layers along into a group."""
+    holdings = Holdings(decision.held_before)
+    for peer, stages in decision.assignments.items():
+        holdings.add(peer, group_of(decision, peer), holdings.of(peer) | model.layers(stages))
+    return holdings
+
+
+def _layers_held(decision: Decision, model: LayerShares, *holders: str) -> frozenset[int]:
+    """Return what `holdings_of` has for these keys and groups, without the work for all others."""
+    by_key = decision.assignments
+    by_group = decision.stages_by_group
+    stages = {stage for holder in holders for stage in (*by_key.get(holder, ()), *by_group.get(holder, ()))}
+    return model.layers(stages) | decision.holdings_before.of(*holders)
+
+
+def largest_share(holdings: Holdings, model: LayerShares) -> tuple[float, str]:
+    """Return the largest share of the model that a group has ever held, and that group."""
+    return max(((model.share(holdings.of(group)), group) for group in holdings.groups), default=(0.0, ""))
+
+
+def refusal(decision: Decision, model: LayerShares, known: Holdings, peer: str, layers: Iterable[int]) -> str:
+    """Why a peer must not be given the keys of these layers; empty if it may be.
+
+    The decision has to assign them to it now. Its key and its group each have to stay within the share, or to have held
+    these layers before. Unlike the run, this makes no exception for founders.
+
+    Args:
+        decision: a proven one.
+        model: with the layout of the decision's run.
+        known: what was held before the decision: by the checkpoint's manifest, and by the memory of the one who asks.
+        peer: who wants the layers.
+        layers: that it wants.
+    """
+    wanted = frozenset(layers)
+    group = group_of(decision, peer)
+    if decision.is_barred(peer):
+        return "the run has removed this participant, as it has lied or cheated"
+    if peer in decision.contributors:
+        return "a contributor gets its stage from replicas, and no keys"
+    if not wanted <= model.layers(decision.assignments.get(peer, ())[-1:]):
+        return "the decision does not assign these layers to this participant"
+    assigned = holdings_of(decision, model)
+    for who, holders in (("this participant", (peer,)), (f"its group {group}", (peer, group))):
+        held = known.of(*holders) | assigned.of(*holders)
+        if not (model.allows(held) or wanted <= known.of(*holders)):
+            share = model.share(held)
+            return f"{who} would have held {share:.0%} of the model, more than layout.max_model_share={model.limit:g}"
+    return ""
+
+
+# What a replica can carry if it has memory for only so many microbatches. Pure functions.
+#
+# By Little's law, its rate is at most those microbatches over the time for which it keeps each. That is the trip to the
+# last stage and back, so a fast replica of an early stage is worth less than it measures.
+
+
+QUEUEING = 3.0
+"""A trip through a busy pipeline takes this many times as long as its passes. Measured in virtual time."""
+
+
+def stage_time(speeds: Sequence[float]) -> float:
+    """Return the mean seconds of a token at a stage whose replicas have these tokens/s, and work in proportion."""
+    return len(speeds) / sum(speeds) if speeds else 0.0
+
+
+def memory_limits(setup: StepSetup, times: Sequence[float], transit_s: float = 0.0) -> list[float]:
+    """Return the most tokens/s of one replica of each stage. See `trip_times` for the arguments."""
+    return [setup.max_in_flight / trip if trip else math.inf for trip in trip_times(setup, times, transit_s)]
+
+
+def trip_times(setup: StepSetup, times: Sequence[float], transit_s: float = 0.0) -> list[float]:
+    """Return the seconds per token for which each stage keeps a microbatch.
+
+    Args:
+        setup: the run's settings.
+        times: each stage's `stage_time`.
+        transit_s: the further time of a whole trip. Each boundary is taken to have an equal share of it.
+    """
+    hop = transit_s / setup.tokens_per_microbatch / max(1, len(times) - 1)
+    trips = [QUEUEING * passes + hops * hop for hops, passes in enumerate(accumulate(reversed(times)))]
+    return trips[::-1]
+
+
+def carried_speeds(context: StepContext, stages: Mapping[str, int]) -> dict[str, float]:
+    """Return peer -> the tokens/s that it adds to its stage. Only the pipeline of a run with holders is that deep."""
+    speeds = {peer: context.speeds.of(peer) for peer in stages}
+    if not context.setup.layout.has_holders:
+        return speeds
+    by_stage: list[list[float]] = [[] for _ in range(context.setup.stages)]
+    for peer, stage in stages.items():
+        by_stage[stage].append(speeds[peer])
+    limits = memory_limits(context.setup, [stage_time(replicas) for replicas in by_stage], context.speeds.transit_s)
+    return {peer: min(speeds[peer], limits[stage]) for peer, stage in stages.items()}

@@ -7,36 +7,69 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from actors.run_events.base import RunEvent
-from actors.steps.consensus.catch_up import History, answer
-from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
-from actors.steps.consensus.flow_orders import FlowState
 from actors.steps.consensus.leader_messages import ReadyToCommit
-from actors.steps.consensus.membership_messages import Abort
-from actors.steps.consensus.messages import Decided
+from actors.steps.consensus.membership_messages import Abort, ChangeOrder
+from actors.steps.consensus.messages import Decided, History, answer
 from actors.steps.consensus.paxos import PaxosInstance
-from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, RouteTable
+from actors.steps.consensus.planned_route import FlowState, PlannedRoute, PlanNumber, RouteTable
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient
-from actors.steps.core.effects import EVERYONE, Effect, Failed, Notify, Send
+from actors.steps.core.effects import EVERYONE, Effect, Failed, Notify, Offload, Send
+from actors.steps.core.events import OffloadDone
 from actors.steps.core.fault_record import FaultRecord
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.measured_speeds import MeasuredSpeeds
-from actors.steps.core.offloads import Offloads
 from actors.steps.core.policies import CheckFindings, MeshPolicy, TrustPolicy
-from actors.steps.core.round_bounds import has_local_steps
-from actors.steps.core.setup import StepSetup
+from actors.steps.core.setup import StepSetup, has_local_steps
 from actors.steps.core.shard_jobs import Payload, Purpose
 from actors.steps.core.spikes import LossHistory
 from actors.steps.core.timers import AdaptiveTimeouts
 from checkpoint.format.best_step import BestStep
+
+# Arithmetic on large chunks that runs beside the control thread, and who waits for its results.
+
+
+class Offloads:
+    """The `Offload` effects under way. Whoever starts one also bounds their number."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._waiting: dict[int, tuple[object, Callable[[Any], None]]] = {}
+
+    def start(self, owner: object, work: Callable[[], Any], then: Callable[[Any], None]) -> Offload:
+        """Return the effect for this work. `then` gets its result in a later event."""
+        self._count += 1
+        self._waiting[self._count] = owner, then
+        return Offload(self._count, work)
+
+    def is_awaited_by(self, owner: object) -> bool:
+        """Whether any work of this owner is under way."""
+        return any(one is owner for one, _ in self._waiting.values())
+
+    def cancel(self, owner: object) -> None:
+        """Drop the results of this owner's work."""
+        self._waiting = {number: entry for number, entry in self._waiting.items() if entry[0] is not owner}
+
+    def finish(self, event: OffloadDone) -> None:
+        """Hand a result over, unless it is cancelled. Raises the error that the work has met."""
+        if event.number not in self._waiting:
+            return
+        _, then = self._waiting.pop(event.number)
+        if event.error is not None:
+            raise event.error
+        then(event.result)
+
+
+# What the parts of the step protocol share at one participant.
+
 
 T = TypeVar("T")
 

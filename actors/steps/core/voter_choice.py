@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter
-from actors.steps.consensus.committee import choose_committee, seats
+from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter, choose_committee, seats
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.step_state import StepContext

@@ -32,14 +32,10 @@ from actors.run_events.checkpoints import (
 from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.core import effects, events
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.named_manifests import known_manifests
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import without_store, writers
-from actors.steps.durability.checkpoint_progress import CheckpointProgress
-from actors.steps.durability.checkpoint_schedule import CheckpointSchedule
-from actors.steps.durability.checkpoint_writers import CheckpointWriters
-from actors.steps.durability.known_checkpoints import KnownCheckpoints
+from actors.steps.core.store_access import known_manifests, without_store, writers
+from actors.steps.durability.checkpoint_schedule import CheckpointSchedule, KnownCheckpoints
 from actors.steps.durability.last_save import SAVES_AT_END, last_save_s
 from actors.steps.durability.messages import (
     CheckpointAnnounced,
@@ -49,7 +45,7 @@ from actors.steps.durability.messages import (
     StillSaving,
     Validated,
 )
-from actors.steps.durability.part_writing import PartWriting
+from actors.steps.durability.part_writing import CheckpointProgress, CheckpointWriters, PartWriting
 
 REPEAT_TIMEOUTS = 3.0
 """In a club, progress is reported again after this many minimum timeouts, in case a message was lost."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import islice
 
-from actors.steps.consensus.holdings import holdings_of
 from actors.steps.core.effects import RecordHoldings
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part
+from actors.steps.core.stage_assignment import holdings_of
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, is_guest
 

@@ -1,14 +1,147 @@
-"""The parts of a checkpoint that this participant's shards write: its own, and those that it takes over."""
+"""The parts of a checkpoint that is being written: who writes which, and how far each has got."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
 from actors.run_events.checkpoints import PartTakenOver, SaveSkipped
 from actors.steps.core import effects, events
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store
-from actors.steps.durability.checkpoint_progress import CheckpointProgress
-from actors.steps.durability.checkpoint_writers import CheckpointWriters
+from actors.steps.core.store_access import has_store, without_store, writers
 from actors.steps.durability.messages import PartWritten
+
+# What a participant knows of a checkpoint that is being written.
+
+
+@dataclass
+class CheckpointProgress:
+    """One checkpoint, as far as is known here."""
+
+    place: tuple[int, int]
+    """Timeline and commit."""
+    holders: dict[str, int]
+    """Participants that held the commit and have a part to write, in order -> stage."""
+    stage: int
+    """This participant's stage."""
+    asked: set[int] = field(default_factory=set)
+    """Parts that this participant's shards write."""
+    waiting: set[int] = field(default_factory=set)
+    """Those of them that begin only when the shards have written their part of an earlier checkpoint."""
+    mine: dict[int, bytes] = field(default_factory=dict)
+    """Parts that they have written -> receipt."""
+    parts: dict[int, bytes] = field(default_factory=dict)
+    """Written parts of this stage -> receipt, regardless of the writer."""
+    stages: dict[int, bytes] = field(default_factory=dict)
+    """Complete stages -> receipt."""
+    unable: set[str] = field(default_factory=set)
+    """Holders that have lost the commit."""
+    turn: int = 0
+    """How often a holder whose turn it was has not acted in time."""
+    sealing: bool = False
+    """Whether this participant has asked its shards to finalize the stage, and has no answer yet."""
+    committing: bool = False
+    """Whether this participant has asked for the manifest to be written."""
+    told: dict[int, set[str]] = field(default_factory=dict)
+    """In a large mesh: part -> those that have been told of it."""
+    began: float = 0.0
+    """When this participant began to write or to watch the checkpoint, by the protocol's clock."""
+    is_interrupted: bool = False
+    """Whether a holder was lost meanwhile, or this participant has not followed the checkpoint from its beginning."""
+    failures: int = 0
+    """How many of the parts in `asked` the store has refused since they were last begun."""
+    moments: bool = True
+    """Whether this stage's parts have the inner optimizer's moments. Holders keep none."""
+    advanced_at: float = 0.0
+    """When the newest part of this stage was complete."""
+
+    @property
+    def writers(self) -> list[str]:
+        """The holders of this stage; the n-th of them writes part n."""
+        return [peer for peer, stage in self.holders.items() if stage == self.stage]
+
+    @property
+    def written(self) -> bool:
+        """Whether all parts of this stage are in the store."""
+        return len(self.parts) == len(self.writers)
+
+
+# Which holders of a commit can write its checkpoint, and whose turn it is to complete it.
+
+
+COLLECTORS = 3
+"""In a large mesh, only the first writers of a stage hear of its parts, and complete it."""
+MAX_NAMED = 3
+"""Replicas that a warning names."""
+
+
+class CheckpointWriters:
+    """Judges the holders for `CheckpointSaver`, and adds no effects.
+
+    Each participant judges by whom it can reach, so two may both think that it is their turn. That does no harm,
+    because finalizing a stage and writing a manifest can be repeated.
+    """
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        self.failed_at: dict[str, int] = {}
+        """Peer -> the newest commit that its store has not taken. `CheckpointSaver` keeps it up to date."""
+
+    def why_impossible(self, holders: Mapping[str, int]) -> str:
+        """Return why these participants cannot write a checkpoint, and the remedy; empty if they can."""
+        unsaved = without_store(self._context, holders)
+        if not unsaved:
+            return ""
+        peers = [peer for replicas in unsaved.values() for peer in replicas]
+        names = self._context.names(peers[:MAX_NAMED]) + (" and others" if len(peers) > MAX_NAMED else "")
+        return (
+            f"stage {', '.join(map(str, unsaved))} is held only by participants without checkpoint.url ({names}). "
+            "Let a machine that reaches the store join, with checkpoint.url set to it"
+        )
+
+    def first_of(self, progress: CheckpointProgress) -> list[str]:
+        """Return the holders that may complete this stage, or the checkpoint, also after a few more have failed."""
+        return sorted({*progress.writers[: 2 * COLLECTORS], *list(progress.holders)[: 2 * COLLECTORS]})
+
+    def able(self, now: CheckpointProgress, peers: Iterable[str]) -> list[str]:
+        """Return the holders that can be reached, serve the same stage, have a store, and have not lost the commit.
+
+        Those whose store has failed count only if there are no others.
+        """
+        context = self._context
+        members = (context.view.member(peer) for peer in peers if peer in context.peers.reachable)
+        serving = {member.peer_id: member.stage for member in members if member is not None}
+        lost = {*context.peers.gone, *now.unable}
+        here = [peer for peer, stage in serving.items() if peer not in lost and stage == now.holders[peer]]
+        able = [peer for peer in here if has_store(context, peer)]
+        return [peer for peer in able if not self.is_failing(now, peer)] or able
+
+    def is_failing(self, now: CheckpointProgress, peer: str) -> bool:
+        """Whether a peer's store has failed at this checkpoint, or at one of the two before: attempts take time."""
+        since = now.place[1] - 2 * self._context.setup.checkpoint_interval
+        return peer in self.failed_at and self.failed_at[peer] >= since
+
+    def collectors(self, now: CheckpointProgress, peers: Iterable[str]) -> list[str]:
+        """Return the able holders among these that hear of written parts; in a large mesh only the first few."""
+        return self.able(now, peers)[: COLLECTORS if self._context.is_large else None]
+
+    def is_our_turn(self, now: CheckpointProgress, peers: Iterable[str]) -> bool:
+        """Whether it is this participant's turn: it is the first able holder, or those before it did not act."""
+        able = self.collectors(now, peers)
+        return bool(able) and able[now.turn % len(able)] == self._context.me.peer_id
+
+    def doubts_failure(self, peer: str, commit: int) -> bool:
+        """If voters may lie, a checkpoint has failed only when all writers of a stage say so."""
+        context = self._context
+        if not context.view.tolerated or peer == context.me.peer_id:
+            return False
+        here = writers(context, (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable))
+        stage = [one for one in here if here[one] == here.get(peer) and has_store(context, one)]
+        return peer not in stage or any(self.failed_at.get(one, -1) < commit for one in stage)
+
+
+# The parts of a checkpoint that this participant's shards write: its own, and those that it takes over.
+
 
 REWRITE_S = 6 * 3600.0
 """A checkpoint that is ordered again takes the parts of earlier attempts, since further copies would fill the disks.

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
 from actors.steps.consensus.committed_view import Route
-from actors.steps.core.connected_workers import connected
-from actors.steps.core.route_choice import RouteChoice
+from actors.steps.core.route_choice import RouteChoice, connected
 from actors.steps.schema.packed_work import lane_stride
 
 LANE_WIDTH = 2

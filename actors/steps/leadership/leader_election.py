@@ -1,16 +1,18 @@
-"""Replacing a leader that has failed: voters watch it, and take over in the order of their ballots."""
+"""Keeps a run able to decide: replaces a leader that has failed, and watches whether a quorum can be reached."""
 
 from __future__ import annotations
 
 import zlib
 
+from actors.run_events.leadership import QuorumLost, QuorumRegained, RemovalRefused, VotersRemoved
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.messages import DecisionRequest
+from actors.steps.consensus.proof import named
+from actors.steps.core.effects import PeerAbsent
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.quorum import Quorum
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
 
 LEADER_HEARTBEATS = 10
@@ -202,3 +204,153 @@ class LeaderElection(Part):
         lead is eventually the only one that does, as with Raft's randomized election timeouts.
         """
         return zlib.crc32(f"{self._context.me.peer_id}/{ballot}".encode()) / 2**32
+
+
+# Whether a quorum can be reached, and removal of permanently lost voters by the run's owner.
+
+
+class Quorum(Part):
+    """Watches the voters of the committed view.
+
+    Args:
+        context: shared state.
+    """
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self.why_missing = ""
+        """Why no quorum can be reached; empty while one can."""
+
+    def review(self) -> None:
+        """Report when the quorum is lost, for another reason than before, or reached again."""
+        context = self._context
+        without = context.why_no_quorum() if context.paxos.is_admitted and not context.has_quorum else ""
+        if without != self.why_missing and context.view.number > 0:
+            self.why_missing = without
+            if without:
+                if not context.paxos.is_voter:  # it may be the last one that knows the newest decision
+                    context.paxos.unsaved = True
+                context.notify(QuorumLost(context.me.name, without))
+            else:
+                context.notify(QuorumRegained(context.me.name))
+
+    def remove_voters(self, message: RemoveVoters) -> bool:
+        """Remove lost voters, so that the others form a quorum; returns whether the view has changed."""
+        context = self._context
+        view = self._context.view
+        removed = named(view, message)
+        if context.finished or view.number <= 0 or removed <= view.removed:
+            context.ignore("a removal of voters for another view, or one that is known")
+            return False
+        if not context.proofs.owner_signed(message):
+            context.notify(RemovalRefused("the run's owner has not signed it"))
+            return False
+        if context.has_quorum:
+            context.notify(RemovalRefused("a quorum can be reached"))
+            return False
+        lost = context.lost_votes()
+        if here := [context.name(peer) for peer in sorted(removed - lost.keys()) if view.has_vote(peer)]:
+            context.notify(RemovalRefused(f"{', '.join(here)} can be reached"))
+            return False
+        context.paxos.remove_voters(view.removed | removed)
+        context.proofs.removals += (message,)
+        names = tuple(context.name(peer) for peer in sorted(removed) if not view.is_outside_committee(peer))
+        context.notify(VotersRemoved(names, context.view.voters))
+        context.send_voters(message)  # other members learn of it from the next leader's mandate
+        self._repeat_later()
+        return True
+
+    def _repeat_later(self) -> None:
+        context = self._context
+        if context.view.removed:
+            context.timeouts.after(context.now, ("removal",), context.setup.min_timeout_s, "")
+
+    @on_timer("removal")
+    def repeat(self, timer: str, text: str) -> None:
+        """Voters refuse a removal until they have noticed all that it names as lost."""
+        for removal in self._context.proofs.removals if self._context.view.removed else ():
+            self._context.send_voters(removal)
+        self._repeat_later()
+
+    def decided(self, change: DecisionChange) -> None:
+        """Voters stay removed until a decision takes them out of the view, or a quorum can be reached with them."""
+        context = self._context
+        view = self._context.view
+        before = change.view_before
+        stay = {peer for peer in before.removed if view.member(peer) and view.member(peer) == before.member(peer)}
+        if not context.has_quorum:
+            context.paxos.remove_voters(frozenset(stay))
+        if not context.view.removed:
+            context.proofs.removals = ()
+
+    def slot_begun(self) -> None:
+        """Another view may have a quorum, or not."""
+        self.review()
+        self._repeat_later()
+
+    def peer_lost(self, peer: str) -> None:
+        """Its vote may be missing."""
+        self.review()
+
+    def vote_resumed(self) -> None:
+        """There may be a quorum with it."""
+        self.review()
+
+    def peer_up(self, peer: str) -> None:
+        """It may have missed the removal."""
+        for removal in self._context.proofs.removals if self._context.view.removed else ():
+            self._context.greet(peer, removal)
+        self.review()
+
+
+# Voters that the mesh may not know, and would therefore never declare dead.
+#
+# The committed view survives a restart, and the gossip view does not. If a voter is lost while the others restart, no
+# member of the new mesh has heard of it. Without a deadline, the run would wait for its parameters for ever.
+
+
+ABSENT_TIMEOUTS = 6.0
+"""Time that a voter has to appear in the mesh, in shortest timeouts. With less, machines that restart more slowly than
+the others lose their vote; with more, the run waits longer for those that never return."""
+HOSTED_TIMEOUTS = 1.0
+"""The same in a hosted run, where a voter that is absent is probably off for hours."""
+
+
+class AbsentVoters(Part):
+    """Asks the mesh about each voter that has been unreachable for long, and is not declared dead."""
+
+    def slot_begun(self) -> None:
+        """The view may have new members."""
+        for peer in sorted(self._context.view.peers - self._context.peers.reachable):
+            self._watch(peer)
+
+    def peer_lost(self, peer: str) -> None:
+        """The time of a voter begins."""
+        self._watch(peer)
+
+    def peer_up(self, peer: str) -> None:
+        """The mesh knows this peer."""
+        self._context.timeouts.cancel(("absent", peer))
+
+    @on_timer("absent")
+    def overdue(self, timer: str, peer: str, text: str) -> None:
+        """Ask now, and again later: the mesh may still forget a peer that it knows."""
+        if self._is_absent(peer):
+            self._context.out.append(PeerAbsent(peer, self._timeout_s))
+            self._watch(peer)
+
+    @property
+    def _timeout_s(self) -> float:
+        setup = self._context.setup
+        return (HOSTED_TIMEOUTS if setup.members_return else ABSENT_TIMEOUTS) * setup.min_timeout_s
+
+    def _is_absent(self, peer: str) -> bool:
+        """Before the first decision, the founders of a run are awaited for as long as they need."""
+        peers = self._context.peers
+        view = self._context.view
+        return not (peer in peers.reachable or peer in peers.gone) and view.number > 0 and view.member(peer) is not None
+
+    def _watch(self, peer: str) -> None:
+        context = self._context
+        if self._is_absent(peer) and not context.timeouts.is_running(("absent", peer)):
+            context.timeouts.after(context.now, ("absent", peer), self._timeout_s, "")

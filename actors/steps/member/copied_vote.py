@@ -25,8 +25,7 @@ from actors.steps.core.events import MachinesExpelled
 from actors.steps.core.part import Part, on_event, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.leadership.quorum import Quorum
+from actors.steps.leadership.leader_election import LeaderElection, Quorum
 from actors.steps.member.self_report import SelfReport
 
 TURN_HEARTBEATS = 4

@@ -13,7 +13,7 @@ from itertools import count
 from actors.run_events.flow import WorkResumed
 from actors.run_events.planning import InputRefused, MemberGlitched, MemberSuspended
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.core.fault_kinds import MAX_STRIKES, Fault
+from actors.steps.core.fault_record import MAX_STRIKES, Fault
 from actors.steps.core.founders import founders_among, is_contributor
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message

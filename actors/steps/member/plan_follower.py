@@ -8,6 +8,7 @@ from functools import partial
 
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import StepProfile, Traffic
+from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.leader_messages import (
     Heartbeat,
     Plan,
@@ -32,7 +33,6 @@ from actors.steps.rounds.shared.cut_orders import routes_of, with_group, workers
 from actors.steps.rounds.shared.part_rules import CompletedAverage
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.schema.packed_work import PackedWork
-from actors.steps.schema.signed_sum import SignedSum
 
 Order = Plan | StartAveraging | Heartbeat
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from actors.run_events.participant import JoinDenied
-from actors.steps.consensus.attempt import Attempt
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import ReportUpdate
 from actors.steps.consensus.membership_messages import AdmissionRequest, RequestDenied, StageRequest
 from actors.steps.consensus.messages import DecisionRequest
+from actors.steps.consensus.planned_route import Attempt
 from actors.steps.consensus.room import COUNTED
 from actors.steps.core.effects import Departed
 from actors.steps.core.founders import holders_of, is_contributor

@@ -7,9 +7,8 @@ from actors.steps.consensus.membership_messages import ChangeSettings
 from actors.steps.core.effects import Steer
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
-from actors.steps.core.steering_rules import is_valid
+from actors.steps.core.steering_rules import is_valid, remember
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.usual_loss import remember
 from actors.steps.leadership.leader import Leader
 from sharding.plan.steering import GO_BACK, described
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
 
+from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.core.connected_workers import disconnected, find_route, most_stranded
-from actors.steps.core.fault_kinds import Fault
+from actors.steps.consensus.planned_route import Attempt, PlanNumber
+from actors.steps.core.fault_record import Fault
 from actors.steps.core.founders import founders_among, is_contributor
+from actors.steps.core.route_choice import disconnected, find_route, most_stranded
 from actors.steps.core.step_state import StepContext
-from actors.steps.planning.counted_microbatches import CountedMicrobatches
-from actors.steps.planning.stage_attempts import StageAttempts
 
 MAX_RESETS = 4
 """After more resets in a slot, workers must reach all workers of neighbouring stages. A higher value repeats more work
@@ -276,3 +276,221 @@ class MemberReports:
         if not any(report.data_ok for report in built.values()):
             return "no participant has the run's corpus and tokenizer, so none can originate microbatches"
         return ""
+
+
+# Which participant has counted which microbatches in a step, as far as the leader knows. Reports override it.
+
+
+class CountedMicrobatches:
+    """Microbatches that each participant has counted.
+
+    Args:
+        stages: number of stages.
+        stage_of: peer id -> stage; None if it is not a member.
+    """
+
+    def __init__(self, stages: int, stage_of: Callable[[str], int | None]) -> None:
+        self._stages = stages
+        self._stage_of = stage_of
+        self.workers: frozenset[str] = frozenset()
+        """The workers of the step. Only what these have counted can be averaged."""
+        self.counted: dict[str, dict[int, float]] = {}
+        """Peer -> microbatch -> loss."""
+        self.interrupted: set[str] = set()
+        """Participants that have lost work since the last plan, also what they had begun."""
+        self.ever_counted: set[int] = set()
+        """Microbatches that any participant has counted in this step. If one is missing, its gradient was lost."""
+        self.formerly: dict[str, set[int]] = {}
+        """Peer -> microbatches that it had counted before it was cut off or reported otherwise."""
+        self.removals = 0
+        """How often counted microbatches were removed."""
+        self._counters: dict[int, dict[str, int]] = {}
+        """Microbatch -> members that have counted it -> their stage."""
+        self._doubles: set[int] = set()
+        """Microbatches that two replicas of a stage may have counted."""
+
+    def report(self, peer: str, counted: Mapping[int, float]) -> None:
+        """Replace what is known of a participant by its report."""
+        known = self.counted.get(peer, {}).keys()
+        if lost := known - counted.keys():
+            self._remove(peer, lost)
+        for index in counted.keys() - known:
+            self._add(peer, index)
+        self.counted[peer] = dict(counted)
+        self.ever_counted.update(counted)
+
+    def completed(self, index: int, loss: float, route: Iterable[str]) -> None:
+        """An origin reports that a microbatch was completed by the participants of a route."""
+        self.ever_counted.add(index)
+        for peer in route:
+            if index not in (counted := self.counted.setdefault(peer, {})):
+                counted[index] = loss
+                self._add(peer, index)
+
+    def forget(self, peer: str) -> None:
+        """Remove what a participant has counted."""
+        self._remove(peer, self.counted.pop(peer, {}).keys())
+
+    def _add(self, peer: str, index: int) -> None:
+        if (stage := self._stage_of(peer)) is not None:
+            counters = self._counters.setdefault(index, {})
+            if stage in counters.values():
+                self._doubles.add(index)
+            counters[peer] = stage
+
+    def _remove(self, peer: str, indices: Set[int]) -> None:
+        self.removals += 1
+        self.interrupted.add(peer)
+        self.formerly.setdefault(peer, set()).update(indices)
+        for index in indices:
+            self._counters.get(index, {}).pop(peer, None)
+
+    def _stages_of(self, index: int) -> list[int]:
+        """Return the stage of each worker that has counted a microbatch."""
+        return [stage for peer, stage in self._counters.get(index, {}).items() if peer in self.workers]
+
+    def holders(self, index: int) -> Route:
+        """Return who has counted a microbatch, one worker for each stage; empty strings where none has."""
+        found = [""] * self._stages
+        for peer, stage in sorted(self._counters.get(index, {}).items(), reverse=True):
+            if peer in self.workers:
+                found[stage] = peer
+        return tuple(found)
+
+    def missing(self, indices: Iterable[int]) -> list[int]:
+        """Return microbatches that at least one stage has not counted."""
+        return [index for index in indices if len(set(self._stages_of(index))) < self._stages]
+
+    def is_doubled(self, index: int) -> bool:
+        """Whether two workers of a stage have counted a microbatch."""
+        return index in self._doubles and len(stages := self._stages_of(index)) > len(set(stages))
+
+    def to_reset(self, lateness: Callable[[str], int] = lambda peer: 0) -> set[str]:
+        """Return workers that must discard what they counted, as another replica has counted some of it, too.
+
+        Of two replicas, that is the one that was late more often, and else the one with fewer microbatches. Routes
+        avoid a late one: if it kept its gradients, the other one would count them again, without end.
+        """
+        peers = {peer for index in self._doubles if self.is_doubled(index) for peer in self._counters[index]}
+        chosen: set[str] = set()
+        taken: dict[int | None, set[int]] = {}
+        for peer in sorted(peers & self.workers, key=lambda peer: (lateness(peer), -len(self.counted[peer]), peer)):
+            in_stage = taken.setdefault(self._stage_of(peer), set())
+            if in_stage.isdisjoint(self.counted[peer]):
+                in_stage.update(self.counted[peer])
+            else:
+                chosen.add(peer)
+        return chosen
+
+    def loss(self, index: int) -> float:
+        """Return the loss of a counted microbatch."""
+        return self.counted[min(self.workers.intersection(self._counters[index]))][index]
+
+
+# The leader's view of averages that outlast its orders: which stage goes on, and where another one resumes.
+#
+# A large average takes longer than the time between two losses, so it must not begin anew at each. A stage that has
+# lost nobody goes on while the lost member's microbatches are repeated. That member's stage keeps the first chunks that
+# all its other replicas have, and averages the rest. Each chunk then has each microbatch once: the kept ones from the
+# lost member, the others from those who have repeated it.
+
+
+Work = Mapping[str, tuple[int, ...]]
+
+
+@dataclass(frozen=True)
+class StageAverage:
+    """What a stage is told to average."""
+
+    attempt: Attempt
+    group: tuple[str, ...]
+    weights: tuple[int, ...]
+    work: Work
+    """The microbatches of those who have any."""
+
+
+class StageAttempts:
+    """The attempts of one round. Members' reports are enough to resume them, so a new leader can, too.
+
+    Args:
+        is_founder: returns whether a member is believed about which attempt is the newest.
+    """
+
+    def __init__(self, is_founder: Callable[[str], bool] = lambda peer: True) -> None:
+        self._is_founder = is_founder
+        self._reached: dict[str, Attempt] = {}
+        """Member -> how far it has got at least."""
+        self._running: dict[int, StageAverage] = {}
+        """Stage -> what it averages undisturbed, or has averaged."""
+        self._void: PlanNumber = (0, 0, 0)
+        """Attempts of this order and earlier ones are of no use."""
+        self.are_wrong = False
+        """Whether members have to be told to drop their chunks. A later leader would otherwise resume with them."""
+        self.is_mixed = False
+        """Whether the averages may have different passes of a microbatch."""
+
+    def heard(self, peer: str, attempt: Attempt | None) -> None:
+        """Take a member's report. It may have been sent before the last order arrived."""
+        known = self._reached.get(peer)
+        if attempt is not None and attempt.order > self._void and (known is None or attempt.order >= known.order):
+            self._reached[peer] = attempt
+
+    def stalled(self, peer: str, final: int | None = None) -> None:
+        """A member's stage needs another attempt. `final`: the chunks that this member can resume with, if it says."""
+        self._running = {stage: one for stage, one in self._running.items() if peer not in one.group}
+        if final is not None and (known := self._reached.get(peer)) is not None:
+            self._reached[peer] = Attempt(known.order, known.length, final)
+
+    def forget(self, peer: str) -> None:
+        """A member is lost, or what it had."""
+        self.stalled(peer)
+        self._reached.pop(peer, None)
+
+    def give_up(self, order: PlanNumber, *, are_wrong: bool = False) -> None:
+        """Keep nothing of the averages up to this order."""
+        self.are_wrong = are_wrong
+        self._reached.clear()
+        self._running.clear()
+        self._void = order
+
+    def taking_part(self, workers: Sequence[str]) -> list[str]:
+        """Return those of a stage's workers that are in its newest attempt; none unless a founder is among them."""
+        orders = {peer: self._reached[peer].order for peer in workers if peer in self._reached}
+        newest = max((order for peer, order in orders.items() if self._is_founder(peer)), default=None)
+        return [peer for peer, order in orders.items() if order == newest]
+
+    def choose(
+        self,
+        stages: Sequence[Sequence[str]],
+        counted: Work,
+        fresh: Attempt,
+        *,
+        weigh: Callable[[Sequence[str]], tuple[int, ...]],
+    ) -> dict[int, StageAverage]:
+        """Return what each stage averages by the next order.
+
+        A worker that has come after the first chunks and has counted nothing is left out. It fetches the average later.
+
+        Args:
+            stages: the workers of each.
+            counted: the microbatches of each worker.
+            fresh: an attempt that this order begins with the first chunk.
+            weigh: returns the weights of a group.
+        """
+        self.are_wrong = False
+        for stage, workers in enumerate(stages):
+            work = {peer: counted[peer] for peer in workers if counted[peer]}
+            before = self._running.get(stage)
+            is_same = before is not None and (before.attempt.length, before.work) == (fresh.length, work)
+            if before is not None and is_same and set(workers).issuperset(before.group):
+                continue
+            group = self.taking_part(workers)
+            reached = [self._reached[peer] for peer in group]
+            resumes = work.keys() <= set(group) and {one.length for one in reached} == {fresh.length}
+            attempt = Attempt(fresh.order, fresh.length, max(0, min(one.chunks for one in reached)) if resumes else 0)
+            members = tuple(group if attempt.chunks else workers)
+            self._running[stage] = StageAverage(attempt, members, weigh(members), work)
+            self._reached |= dict.fromkeys(members, attempt)
+        attempts = {one.attempt for one in self._running.values()}
+        self.is_mixed = len(attempts) > 1 or any(one.chunks for one in attempts)
+        return dict(sorted(self._running.items()))

@@ -13,14 +13,13 @@ from typing import NamedTuple
 
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.consensus.proof import DecisionProofs
-from actors.steps.consensus.receipts import Work
+from actors.steps.consensus.proof import DecisionProofs, Work
 from actors.steps.core.arrays import average_digest, same_squares
 from actors.steps.core.policies import ReduceTree
 from actors.steps.core.step_state import StepContext
-from actors.steps.schema.digest import digest
-from actors.steps.schema.signed_sum import SignedSum
+from actors.steps.schema.message import digest
 
 TOLERANCE = 1e-5
 """The tolerance between sums of squares. A leader is stricter."""

@@ -14,8 +14,9 @@ from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkTask, S
 from actors.steps.averaging.formats import RoundedFormat, decoded, format_of_step, without_values
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.averaging.part_sizes import PartSizes
-from actors.steps.consensus.attempt import Attempt
+from actors.steps.consensus.evidence import MAX_SIGNED_CHUNKS, SignedSum
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
+from actors.steps.consensus.planned_route import Attempt
 from actors.steps.core.arrays import (
     MAX_AVERAGES,
     Chunk,
@@ -32,9 +33,8 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_timer
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
-from actors.steps.rounds.choice import RoundKinds
+from actors.steps.rounds.shared.kind import RoundKinds
 from actors.steps.rounds.shared.part_rules import CompletedAverage
-from actors.steps.schema.signed_sum import MAX_SIGNED_CHUNKS, SignedSum
 
 MAX_EARLY = MAX_WINDOW
 """Slices that are kept of rounds that have not begun here."""

@@ -17,7 +17,7 @@ from actors.run_events.planning import MicrobatchOverdue
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import SpeedChanged, StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.consensus.receipts import Work, seen_work
+from actors.steps.consensus.proof import Work, seen_work
 from actors.steps.core.effects import Discard
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
@@ -35,11 +35,10 @@ from actors.steps.core.shard_jobs import (
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import Backoff
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
-from actors.steps.pipeline.pass_watch import PassWatch
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.shard_queue import ShardQueue
-from actors.steps.rounds.choice import RoundKinds
-from actors.steps.rounds.shared.work import RoundWork
+from actors.steps.rounds.shared.kind import RoundKinds
+from actors.steps.rounds.shared.work import PassWatch, RoundWork
 from sharding.plan.pairs import NO_TALLY
 
 Key = tuple[Purpose, int]

@@ -19,10 +19,17 @@ from actors.steps.core.founders import counts_against, founders_among, is_contri
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
-from actors.steps.core.state_deadlines import await_load
 from actors.steps.core.step_state import StepContext
-from actors.steps.state_transfer.chunk_fetch import AverageFetch, ChunkFetch, RoundedFetch, Transfers
-from actors.steps.state_transfer.chunks import MAX_PROVIDERS, Chunking, state_chunk_size
+from actors.steps.durability.last_save import await_load
+from actors.steps.state_transfer.chunk_fetch import (
+    MAX_PROVIDERS,
+    AverageFetch,
+    ChunkFetch,
+    Chunking,
+    RoundedFetch,
+    Transfers,
+    state_chunk_size,
+)
 from actors.steps.state_transfer.messages import (
     ChunkRequest,
     ChunkUnavailable,

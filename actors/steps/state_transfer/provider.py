@@ -23,7 +23,7 @@ from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import ChunkOf, ChunkSource
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import PendingUpdate, StepContext
-from actors.steps.state_transfer.chunks import ChunksInMemory, RoundedChunks
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory, RoundedChunks
 from actors.steps.state_transfer.messages import (
     ChunkRequest,
     ChunkUnavailable,

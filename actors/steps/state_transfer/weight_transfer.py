@@ -19,8 +19,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_chunks, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import ChunkOf, Tensors
 from actors.steps.core.step_state import StepContext
-from actors.steps.state_transfer.chunk_fetch import ChunkRequests
-from actors.steps.state_transfer.chunks import MAX_PROVIDERS, Chunking, weights_chunking
+from actors.steps.state_transfer.chunk_fetch import MAX_PROVIDERS, Chunking, ChunkRequests, weights_chunking
 from actors.steps.state_transfer.messages import (
     ChunkRequest,
     StateChunk,

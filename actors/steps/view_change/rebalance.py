@@ -9,18 +9,19 @@ In a run with holders, the founders' GPUs follow `founder_move` instead, since s
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from statistics import median_low
+from typing import NamedTuple
 
+from actors.steps.consensus.decision import Decision
 from actors.steps.core.founders import founders_among, is_contributor, is_last_founder
-from actors.steps.core.pipeline_rates import carried_speeds
-from actors.steps.core.site_load import Worker, crossings, link_of
-from actors.steps.core.stage_assignment import pending, serving, within_share
+from actors.steps.core.stage_assignment import carried_speeds, pending, serving, within_share
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import is_last_with_store
-from actors.steps.view_change.absent_holders import ABSENCE_TIMEOUTS
 
 MIN_GAIN = 1.2
 """A move must make the run faster by this factor, as predicted from measured speeds."""
@@ -318,3 +319,73 @@ def may_serve(context: StepContext, peer: str, stage: int) -> bool:
     capacity = context.process.memory if peer == context.me.peer_id else context.peers.capacities.get(peer, 0)
     fits = not capacity or context.setup.needs(stage) <= capacity
     return fits and within_share(context.setup, context.decision, peer, stage)
+
+
+# How long a run waits for the holders of a stage. Pure functions.
+#
+# A holder that reboots brings its stage back from its disk. Waiting for as long as a rollback would cost is never more
+# than twice as dear as the better choice, as in the ski rental problem.
+
+
+ABSENCE_TIMEOUTS = 15.0
+"""The minimum timeouts that a server needs to reboot. After a rollback, homes need about as long for their states."""
+LOAD_BYTES_PER_S = 50e6
+"""A new process builds its stage and loads a snapshot at least at this rate."""
+
+
+def stage_founders(context: StepContext, stage: int) -> list[str]:
+    """Return the founders to which a stage is assigned, also those that are away or on their way."""
+    decision = context.decision
+    founders = decision.assignments.keys() - decision.contributors
+    return sorted(peer for peer in founders if decision.assignments[peer][-1] == stage and not decision.is_barred(peer))
+
+
+def patience_s(context: StepContext, stage: int) -> float:
+    """Return how long to wait for a member that may still hold a lost stage."""
+    setup = context.setup
+    if not setup.layout.has_holders:
+        return setup.min_timeout_s
+    back_at = context.times.founders_back_at.get(stage)
+    steps = context.step - max(setup.first_commit, context.saved.newest_checkpoint[1])
+    seconds = ABSENCE_TIMEOUTS * setup.min_timeout_s + steps * context.times.step_s
+    if back_at is None:
+        return seconds
+    # All are back, and have their time to load what their disks have.
+    loaded_at = back_at + setup.min_timeout_s + setup.needs(stage) / LOAD_BYTES_PER_S + setup.replay_s
+    return min(seconds + setup.replay_s, loaded_at - context.times.stage_lost_at.get(stage, back_at))
+
+
+# What the passes of a pipeline ask of the link that a site's machines share. Pure.
+#
+# A microbatch crosses that link wherever its route enters or leaves the site: forward in one direction, and backward in
+# the other. So a card that works between homes takes twice as much of it as a card of the last stage.
+
+
+class Worker(NamedTuple):
+    """A replica, and how much it computes."""
+
+    stage: int
+    work: float
+    """In any unit."""
+    site: str | None
+    """None for a contributor."""
+
+
+def link_of(decision: Decision, peer: str) -> str | None:
+    """Return the `Worker.site` of a member. Founders whose certificates name no site are taken to be in one place."""
+    return None if peer in decision.contributors else decision.group_by_peer.get(peer, "")
+
+
+def crossings(stages: int, workers: Iterable[Worker]) -> dict[str, float]:
+    """Return site -> how often a token takes each direction of its link, if routes mix all replicas."""
+    totals = [0.0] * stages
+    at_site: defaultdict[str, list[float]] = defaultdict(lambda: [0.0] * stages)
+    for worker in workers:
+        totals[worker.stage] += worker.work
+        if worker.site is not None:
+            at_site[worker.site][worker.stage] += worker.work
+    found = {}
+    for site, work in at_site.items():
+        shares = [own / total if total else 0.0 for own, total in zip(work, totals, strict=True)]
+        found[site] = sum(before * (1 - after) + (1 - before) * after for before, after in pairwise(shares))
+    return found

@@ -1,4 +1,4 @@
-"""Lost stages, and the earlier commit that the run can return to. Pure functions.
+"""The earlier commit to which a run returns: after a lost stage, after a loss spike, or by its trustees' order.
 
 Replicas with different parameters, and no majority among them, also repeat the steps since they last agreed. The
 hashes of every earlier commit were compared, and are in a signed decision. If the replicas differ again, the optimizer
@@ -7,26 +7,36 @@ state in that snapshot may be damaged already, so each further attempt goes back
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from actors.migrations.levels import LAST_LEVEL
+from actors.run_events.steering import ChosenCheckpointMissing, LossSpiked, SpikeTrained
+from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
-from actors.steps.core.best_rules import best_after_rollback
+from actors.steps.core.effects import ListCheckpoints
 from actors.steps.core.founders import founders_among, is_contributor, is_overdue_source, is_trusted_source
-from actors.steps.core.named_manifests import known_manifests, manifests_to_name
 from actors.steps.core.stage_assignment import may_hold
-from actors.steps.core.steering_rules import changes_at
+from actors.steps.core.steering_rules import (
+    changes_at,
+    commit_to_return_to,
+    is_valid,
+    losses_before,
+    may_skip,
+    samples_until,
+)
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import without_store
+from actors.steps.core.store_access import best_after_rollback, known_manifests, manifests_to_name, without_store
 from actors.steps.core.voter_choice import new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
+from sharding.plan.steering import Change
 from sharding.train_config import LostStagePolicy
 
 LIAR_INTERVALS = 10
@@ -223,19 +233,19 @@ def _rollback(
             if join.name not in names:
                 members[peer] = new_member(context, peer, join)
                 names.add(join.name)
-    decision = rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
-    if not is_allowed(context, decision):
+    decision = _rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
+    if not _is_allowed(context, decision):
         count = len(context.decision.rollbacks)
         return NoRollback(f"its decisions have no room for more than {count:,} rollbacks. Resume it from a checkpoint")
     return decision
 
 
-def is_allowed(context: StepContext, rollback: Decision) -> bool:
+def _is_allowed(context: StepContext, rollback: Decision) -> bool:
     """Whether the run can remember another rollback."""
     return len(rollback.rollbacks) <= MAX_ROLLBACKS and context.shape.has_room(rollback)
 
 
-def rollback_to(
+def _rollback_to(
     context: StepContext, after: tuple[Voter, ...], commit: int, checkpoint: tuple[int, int] | None
 ) -> Decision:
     """Return the decision by which the members `after` continue from a checkpoint, or from snapshots if it is None."""
@@ -274,7 +284,7 @@ def _may_enter(context: StepContext, peer: str, join: AdmissionRequest) -> bool:
 def agreed_rollback(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
     """Return to the newest snapshot that was not tried, or else to a checkpoint if the policy says so; None without."""
     rollback = _untried(context, reports)
-    return rollback if rollback is not None and is_allowed(context, rollback) else None
+    return rollback if rollback is not None and _is_allowed(context, rollback) else None
 
 
 def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
@@ -283,12 +293,12 @@ def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Deci
     before = min([context.step, *(commit for step, commit in context.decision.rollbacks if step >= since)])
     common = set.intersection(*(_snapshots(context, stage, reports) for stage in range(setup.stages)))
     if usable := [commit for commit in common if setup.first_commit <= commit < before]:
-        return rollback_to(context, context.view.members, max(usable), None)
+        return _rollback_to(context, context.view.members, max(usable), None)
     if context.view.tolerated:  # a liar may have announced a checkpoint that does not exist
         return None
     checkpoint = context.saved.newest_checkpoint
     if setup.on_stage_lost is LostStagePolicy.ROLLBACK and context.may_exist(checkpoint) and checkpoint[1] < before:
-        return rollback_to(context, context.view.members, checkpoint[1], checkpoint)
+        return _rollback_to(context, context.view.members, checkpoint[1], checkpoint)
     return None
 
 
@@ -297,3 +307,86 @@ def _snapshots(context: StepContext, stage: int, reports: Mapping[str, ReadyToCo
     kept = [set(reports[one.peer_id].snapshots) for one in context.view.replicas(stage) if one.peer_id in reports]
     holders = Counter(commit for commits in kept for commit in commits)
     return {commit for commit, count in holders.items() if count >= min(len(kept), context.view.tolerated + 1)}
+
+
+# What a leader proposes in place of a commit whose loss has spiked. Pure functions.
+#
+# The cause may lie in the updates before the spike. So the run returns to its last checkpoint, and skips all samples
+# from there to the end of this round, as PaLM's did (arXiv 2204.02311). Without a checkpoint, it only skips this
+# round's.
+
+
+def after_spike(context: StepContext, record: CommitRecord | None) -> Decision | None:
+    """Return the decision that gives up the round with this record; None if it is to be committed."""
+    if record is None or record.loss is None or not context.setup.train.max_spike_rollbacks:
+        return None
+    losses = record.local_steps.losses if record.local_steps else [record.loss]
+    spike = losses_before(context, context.step).spike(losses, fine_tuning=bool(context.setup.model.pretrained_hash))
+    if spike is None:
+        return None
+    checkpoint = _last_checkpoint(context)
+    commit = context.step if checkpoint is None else checkpoint[1]
+    rollback = _rollback_to(context, context.view.members, commit, checkpoint)
+    if not (may_skip(context) and _is_allowed(context, rollback)):
+        context.notify(SpikeTrained(context.step, *spike))
+        return None
+    skip = Change(commit, skipped=samples_until(context, commit, record.commit))
+    context.notify(LossSpiked(context.step, *spike, commit, skip.skipped))
+    return replace(rollback, changes=(*rollback.changes, skip))
+
+
+def _last_checkpoint(context: StepContext) -> tuple[int, int] | None:
+    """Return the checkpoint to load; None if there is none, or the replicas hold its commit anyway."""
+    setup = context.setup
+    place = context.saved.newest_checkpoint
+    if not context.may_exist(place) or (setup.checkpoint.is_sealed and place not in known_manifests(context)):
+        place = (setup.resumed_timeline, setup.first_commit)
+    return place if place[0] >= 0 and place[1] < context.step else None
+
+
+# A rollback to the checkpoint that a club's trustees have chosen, as the leader of one slot proposes it.
+
+
+SEARCH_TIMEOUTS = 3.0
+"""Members that have just started need some time to exchange their manifests: this many minimum timeouts."""
+
+
+class OrderedRollback:
+    """Carries out `checkpoint.resume_commit` of a `tessera set`, also while a stage is missing."""
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        self._since = math.inf
+        """When this leader has first seen the order."""
+        self._listed_at = -math.inf
+
+    def proposal(self, member_reports: MemberReports, admission_queue: AdmissionQueue) -> Decision | NoRollback | None:
+        """Return the decision that settles the order, or why there is none yet; None without such an order.
+
+        Orders are decided one after the other. So one whose checkpoint is gone is decided too, as a return to the step
+        under way. Otherwise it would block all later ones.
+        """
+        context = self._context
+        order = context.change_order
+        commit = None if order is None else commit_to_return_to(context, order)
+        if order is None or commit is None or not is_valid(context, order):
+            return None
+        self._since = min(self._since, context.now)
+        if context.now >= self._listed_at + context.setup.heartbeat_s:
+            self._listed_at = context.now
+            context.out.append(ListCheckpoints())
+        missing = member_reports.missing_stages()
+        result: Decision | NoRollback = NoRollback("the checkpoints are being listed")
+        if context.saved.listed_at >= self._since:
+            result = checkpoint_rollback(context, member_reports, admission_queue, missing, listed=True, commit=commit)
+        is_overdue = context.now >= self._since + SEARCH_TIMEOUTS * context.setup.min_timeout_s
+        if isinstance(result, NoRollback) and is_overdue and not missing:
+            staying = _rollback_to(context, context.view.members, context.step, None)
+            if not _is_allowed(context, staying):
+                return None
+            context.notify(ChosenCheckpointMissing(context.step, commit, result.reason))
+            result = staying
+        if isinstance(result, NoRollback):
+            context.timeouts.after(context.now, ("start",), context.setup.heartbeat_s, "")
+            return result
+        return replace(result, changes=(*result.changes, Change(result.step, order.settings, order.signature)))

@@ -1,4 +1,4 @@
-"""The change of view or of stage assignments that a leader proposes. Pure functions."""
+"""The change of view or of stage assignments that a leader proposes."""
 
 from __future__ import annotations
 
@@ -14,33 +14,35 @@ from actors.run_events.leadership import LiarRemoved
 from actors.run_events.planning import ReplicaMoved, ReplicaStandsIn, ReplicaSucceeds, StageAssigned
 from actors.run_events.shares import WishIgnored
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.evidence import Evidence
-from actors.steps.consensus.flow_orders import MOST_STAGE_SEATS
 from actors.steps.consensus.membership_messages import AdmissionRequest
-from actors.steps.core.founders import founders_among, is_contributor
-from actors.steps.core.named_manifests import manifests_to_name
-from actors.steps.core.pardon_rules import pardons_with
+from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
+from actors.steps.core.founders import founders_among, is_contributor, is_trusted_source
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part
 from actors.steps.core.stage_assignment import (
     certified_group,
     certified_ticket,
     first_assignments,
     founders_above_share,
     may_hold,
+    pending,
     serving,
     stage_for,
     strengths,
 )
 from actors.steps.core.steering_rules import next_changes
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store, without_store
+from actors.steps.core.store_access import has_store, manifests_to_name, without_store
+from actors.steps.core.verdict import pardons_with
 from actors.steps.core.voter_choice import fewest_voters, has_reachable_quorum, lacks_committee, new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
-from actors.steps.view_change.empty_stages import stages_to_restore, stand_in
-from actors.steps.view_change.rebalance import due_move, founder_move, successor
+from actors.steps.view_change.rebalance import due_move, founder_move, may_serve, patience_s, stage_founders, successor
 from actors.steps.view_change.rollback import lost_stages
 from checkpoint.format.holdings import Holdings
+from sharding.train_config import LostStagePolicy
 
 UNNOTICED_LOSS_S = 30.0
 """A newcomer to a hosted run waits this long before it becomes a further replica. It may have come to replace a machine
@@ -304,7 +306,7 @@ def next_view(
     evidence = draft.convict()
     idle = idle and not evidence
     if idle:
-        lost = stages_to_restore(context, member_reports)
+        lost = _stages_to_restore(context, member_reports)
         # The rollback also restores the stages whose members are here, but have lost their state.
         draft.admit(lost_stages(context, member_reports, member_reports.missing_stages()) if lost else ())
         draft.assign(without_work)
@@ -406,3 +408,106 @@ def _admissible(context: StepContext, peer: str, join: AdmissionRequest, long_wa
         and 0 <= join.stage < context.setup.stages
         and not near & unreachable
     )
+
+
+# Stages that have lost all their members, and who takes them over if the run returns to a checkpoint.
+
+
+class EmptyStages(Part):
+    """Notes when a stage loses its last member. The wait for its replicas then runs during a pause without a quorum,
+    too, and does not begin again with each newcomer's slot."""
+
+    def decided(self, change: DecisionChange) -> None:
+        """All stages are served again."""
+        if change.next_step or change.rolled_back:
+            self._context.times.stage_lost_at.clear()
+            self._context.times.fetch_ends_by.clear()
+
+    def slot_begun(self) -> None:
+        """The view may have a stage without a member."""
+        context = self._context
+        for stage in filter(self._is_empty, range(context.setup.stages)):
+            context.times.stage_lost_at.setdefault(stage, context.now)
+        for stage in range(context.setup.stages):
+            self._count_founders(stage)
+
+    def _count_founders(self, stage: int) -> None:
+        context = self._context
+        times = context.times
+        if not context.setup.layout.has_holders:
+            return
+        founders = stage_founders(context, stage)
+        here = len(context.peers.reachable.intersection(founders))
+        if here == len(founders):
+            times.founders_back_at.setdefault(stage, context.now)
+        else:
+            times.founders_back_at.pop(stage, None)
+        if here < min(2, context.setup.layout.holders_of(stage)):
+            times.holder_missed_at.setdefault(stage, context.now)
+        else:
+            times.holder_missed_at.pop(stage, None)
+
+    def _founder_changed(self, peer: str) -> None:
+        decision = self._context.decision
+        if peer in decision.assignments and peer not in decision.contributors:
+            self._count_founders(decision.assignments[peer][-1])
+
+    def peer_lost(self, peer: str) -> None:
+        """It may have been the last one."""
+        self._founder_changed(peer)
+        member = self._context.view.member(peer)
+        if member is not None and is_trusted_source(self._context, peer) and self._is_empty(member.stage):
+            self._context.times.stage_lost_at[member.stage] = self._context.now
+
+    def peer_up(self, peer: str) -> None:
+        """It may bring its stage back."""
+        self._founder_changed(peer)
+        if (member := self._context.view.member(peer)) is not None and is_trusted_source(self._context, peer):
+            self._context.times.stage_lost_at.pop(member.stage, None)
+
+    def _is_empty(self, stage: int) -> bool:
+        context = self._context
+        peers = (member.peer_id for member in context.view.replicas(stage))
+        return not any(peer in context.peers.reachable and is_trusted_source(context, peer) for peer in peers)
+
+
+def _stages_to_restore(context: StepContext, member_reports: MemberReports) -> list[int]:
+    """Return the stages that have lost all members, if a checkpoint will bring them back."""
+    setup = context.setup
+    empty = context.times.stage_lost_at
+    if not empty or setup.on_stage_lost is not LostStagePolicy.ROLLBACK or context.step <= setup.first_commit:
+        return []
+    if context.saved.newest_checkpoint == NO_CHECKPOINT and setup.resumed_timeline < 0:
+        return []
+    return lost_stages(context, member_reports, [stage for stage in member_reports.missing_stages() if stage in empty])
+
+
+def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[str]) -> tuple[str, int] | None:
+    """Return a member, and the lost stage that it takes over because too few newcomers have come for it.
+
+    Members come one at a time from the largest stage, until the stages are even. After the rollback all load a state
+    anyway, whereas a single replica would slow down the whole next step.
+    """
+    setup = context.setup
+    view = context.view
+    assigned = context.decision.assignments
+    if not (lost and setup.rebalance):
+        return None
+    coming = [peer for peer in pending(context) if is_trusted_source(context, peer)]
+    stays = context.peers.reachable.difference(leaving)
+    here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
+    # One that has once moved to another stage is no stand-in, and may not get in before the rollback.
+    moved = (peer for peer in coming if len(assigned[peer]) > 1 and has_store(context, peer))
+    awaits_stand_in = any(assigned[peer][-1] in lost for peer in moved)
+    if awaits_stand_in or sum(map(len, here)) + len(coming) < setup.stages:
+        return None
+    sizes = Counter(assigned[peer][-1] for peer in coming if has_store(context, peer))
+    sizes.update(stage for stage, peers in enumerate(here) for peer in peers if has_store(context, peer))
+    for stage in sorted(lost, key=sizes.__getitem__):
+        if context.now < context.times.stage_lost_at[stage] + patience_s(context, stage):
+            continue
+        for peers in sorted(here, key=len, reverse=True):
+            for peer in peers if len(peers) > max(sizes[stage], view.tolerated) + 1 else ():
+                if assigned[peer][-1] != stage and has_store(context, peer) and may_serve(context, peer, stage):
+                    return peer, stage
+    return None

@@ -17,7 +17,7 @@ from actors.shards.recompute import cost_of
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import PROJECTIONS, KeptGradient, sum_of_squares
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from checkpoint.format.slices import TensorSlice
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.gradient_layout import gradient_layout

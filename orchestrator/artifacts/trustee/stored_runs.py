@@ -14,11 +14,10 @@ from pydantic import TypeAdapter
 
 from actors.interface.serve_config import PublishedCheckpoint, ServeConfig
 from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, view_prefix
-from actors.steps.consensus.decision import NO_ROSTER, Decision, NamedManifest
+from actors.steps.consensus.decision import NO_ROSTER, Decision, NamedManifest, RosterUnknownError, restored, roster_for
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
 from actors.steps.consensus.roster import UNREADABLE
-from actors.steps.consensus.thinning import RosterUnknownError, restored, roster_for
 from actors.steps.consensus.timeline import timeline_of
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, newest_good
 from checkpoint.config import CheckpointConfig

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from actors.steps.consensus.change_order import MAX_CHANGES, MAX_SETTINGS_BYTES
+from actors.steps.consensus.membership_messages import MAX_CHANGES, MAX_SETTINGS_BYTES
 from orchestrator.club.log.changes import AllowScores, Intention, SetSettings
 from orchestrator.club.log.state import ClubState
 from sharding.plan.steering import GO_BACK, MIX, STEERABLE

@@ -6,7 +6,7 @@ import math
 from collections.abc import Set
 
 from actors.interface.status import MeshStatus, RunPhase
-from actors.steps.consensus.flow_orders import MOST_STAGE_SEATS
+from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
 from actors.steps.rounds.shared.led_slot import PauseReason
 from orchestrator.config.checks import run_shape
 from orchestrator.config.run_config import RunConfig

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from actors.interface.status import MeshStatus
-from actors.steps.consensus.change_order import MAX_SETTINGS_BYTES
+from actors.steps.consensus.membership_messages import MAX_SETTINGS_BYTES
 from orchestrator.config.checks import run_shape
 from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.given import from_argument, has_reference, verbatim

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from actors.steps.consensus.commit_record import AveragedChunks, RoundTrace, Timing
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.round_trace import AveragedChunks, RoundTrace, Timing
 from actors.steps.schema.packed_work import PackedWork
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.rounds import undisturbed_rounds

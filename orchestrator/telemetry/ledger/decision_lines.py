@@ -21,11 +21,10 @@ from typing import IO, Any
 
 import msgpack
 
-from actors.steps.consensus.decision import NO_ROSTER, Decision
+from actors.steps.consensus.decision import NO_ROSTER, Decision, thinned
 from actors.steps.consensus.details import DetailsReader
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import MAX_ROSTER_BYTES, UNREADABLE, Roster, RosterChange
-from actors.steps.consensus.thinning import thinned
 from actors.transport.wire.fields import Budget, converter_for
 from actors.transport.wire.schema import MAX_HEADER, pack, unpack
 from orchestrator.telemetry.ledger.genesis import LedgerError

@@ -24,7 +24,7 @@ from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.flowing.memory import FlowMemory
 from actors.steps.open_run.policy import OpenRunTrust
 from actors.steps.pipeline.messages import Backward
-from actors.steps.rounds.choice import RoundKinds
+from actors.steps.rounds.shared.kind import RoundKinds
 from actors.steps.rounds.stage_worker import StageWorker
 from tests.actors.steps.support.builders import Desk, decision_of, voters
 from tests.actors.steps.support.parts import context

@@ -12,6 +12,7 @@ from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.commit_record import MAX_SLICES, CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.messages import Accept, Decided, Promise
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import Proof
@@ -19,7 +20,6 @@ from actors.steps.consensus.room import MAX_FOR_NEWCOMERS, MAX_PROFILES, USUAL_N
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.steps.core import events
 from actors.steps.core.step_state import MAX_GONE
-from actors.steps.schema.signed_sum import SignedSum
 from actors.steps.view_change.admission_queue import StageDenial
 from actors.steps.view_change.rollback import NoRollback, snapshot_rollback
 from actors.steps.view_change.view_change import next_view

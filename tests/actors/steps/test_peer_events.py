@@ -13,7 +13,7 @@ from actors.steps.consensus.messages import Decided, DecisionRequest, Prepare, P
 from actors.steps.core.effects import ExportState, SavePart
 from actors.steps.core.events import PartSaved, PeerLost, PeerUp, StateExported, Tick
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from actors.steps.state_transfer.messages import ChunkRequest, StateOffer, StateRequest, TransferKind
 from tests.actors.steps.state_transfer.giving import state_offer
 from tests.actors.steps.support.parts import STEP, vector

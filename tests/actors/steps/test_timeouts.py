@@ -13,7 +13,7 @@ from actors.steps.consensus.messages import DecisionRequest, Prepare
 from actors.steps.core.effects import Departed, ExportGradient, ExportState, RestartShards, SuspectPeer
 from actors.steps.core.events import Computed, GradientExported, LeaveRequested, StateExported, Tick
 from actors.steps.pipeline.messages import MicrobatchLate
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from actors.steps.state_transfer.messages import ChunkRequest, ChunkUnavailable, StateRequest, TransferKind
 from tests.actors.steps.member.ordered import average
 from tests.actors.steps.state_transfer.giving import update

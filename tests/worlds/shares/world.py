@@ -12,11 +12,11 @@ import numpy as np
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.holdings import group_of, holdings_of
 from actors.steps.core import effects, events
 from actors.steps.core.setup import StepSetup
+from actors.steps.core.stage_assignment import group_of, holdings_of
 from actors.steps.protocol import StepProtocol
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding, Holdings

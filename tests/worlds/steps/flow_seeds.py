@@ -13,8 +13,7 @@ import sys
 from collections import Counter
 from typing import Any
 
-from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.consensus.round_trace import RoundTrace, Timing
+from actors.steps.consensus.commit_record import CommitRecord, RoundTrace, Timing
 from actors.steps.core import effects
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose

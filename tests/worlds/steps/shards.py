@@ -13,7 +13,7 @@ from actors.steps.core import effects, events
 from actors.steps.core.arrays import KeptGradient, digest
 from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Payload, Purpose
 from actors.steps.protocol import StepProtocol
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from orchestrator.testing.home import DOWN, Condition
 from tests.worlds.nodes import Node, World
 from tests.worlds.steps.exact_model import LENGTH, NOISE, Engine, parameter_hash

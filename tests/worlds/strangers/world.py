@@ -13,9 +13,8 @@ import numpy as np
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSourceOpener
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
-from actors.steps.consensus.change_order import ChangeOrder
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
+from actors.steps.consensus.membership_messages import ChangeOrder, RemoveVoters, removal_text
 from actors.steps.consensus.messages import Accepted
 from actors.steps.core import effects
 from actors.steps.core.steering_rules import owners_changes

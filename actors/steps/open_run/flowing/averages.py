@@ -11,30 +11,30 @@ from itertools import chain
 from actors.run_events.flow import CodecNotLearned
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.ownership import FEWEST_PARTS, weights_for
-from actors.steps.consensus.attempt import Attempt
-from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.commit_record import AveragedChunks, CommitRecord
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.flow_orders import FlowAverage, StageParts, SumsSource
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.consensus.round_trace import AveragedChunks
+from actors.steps.consensus.planned_route import Attempt, FlowAverage, PlanNumber, StageParts, SumsSource
 from actors.steps.core.arrays import same_squares
-from actors.steps.core.fault_kinds import Fault
-from actors.steps.core.fault_record import REMEMBERED_ROUNDS
+from actors.steps.core.fault_record import REMEMBERED_ROUNDS, Fault
 from actors.steps.core.founders import founders_among
 from actors.steps.core.step_state import StepContext
 from actors.steps.large_mesh.grid import Grid, flowing_grid_of, grid_weights, seated
-from actors.steps.open_run.flowing.codec_sketch import boundaries_agree, differing_sides, is_plausible, sum_spans
-from actors.steps.open_run.flowing.codec_sums import hands_on_sums
+from actors.steps.open_run.flowing.codec_sums import (
+    boundaries_agree,
+    differing_sides,
+    hands_on_sums,
+    is_plausible,
+    sum_spans,
+)
+from actors.steps.open_run.flowing.ledger import trace_of
 from actors.steps.open_run.flowing.memory import FlowMemory, RunningAverage
 from actors.steps.open_run.flowing.sharing import Sharing, able_to_add, learn_site_rates, sharing_of, sites_in
-from actors.steps.open_run.flowing.trace import trace_of
 from actors.steps.open_run.trust.judge import enter_fault, hear, is_confirmed, is_corroborated, is_heard
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.signed_averages import SIGNED_TWO, disproved
 from actors.steps.rounds.shared.averages import MAX_STALLS, RoundAverages, is_too_large
-from actors.steps.schema.bitmap import to_bitmap
-from actors.steps.schema.packed_work import PackedWork
+from actors.steps.schema.packed_work import PackedWork, to_bitmap
 from actors.steps.state_transfer.messages import StateMismatch
 
 MAX_BEHIND = 0.25

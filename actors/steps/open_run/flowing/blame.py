@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from actors.run_events.flow import MicrobatchesDropped
 from actors.steps.consensus.committed_view import Route
-from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.fault_record import Fault
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory

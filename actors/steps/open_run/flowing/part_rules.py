@@ -23,8 +23,7 @@ from actors.steps.core.part import on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.large_mesh.grid import flowing_grid_of, seated
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, typical_size
-from actors.steps.open_run.flowing.codec_sketch import sketches_of
-from actors.steps.open_run.flowing.codec_sums import CodecSumsTransfer, hands_on_sums
+from actors.steps.open_run.flowing.codec_sums import CodecSumsTransfer, hands_on_sums, sketches_of
 from actors.steps.open_run.flowing.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.open_run.flowing.sum_checks import CheckedAttempt, SumChecks
 from actors.steps.rounds.shared.part_rules import CompletedAverage, PartRules, Refusal, Replica

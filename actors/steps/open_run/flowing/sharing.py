@@ -9,9 +9,19 @@ from statistics import median_low
 
 from actors.steps.core.founders import founders_among, site_of
 from actors.steps.core.step_state import StepContext
-from actors.steps.open_run.flowing.link_shares import OVERRATED, Party, round_shares, whole_weights, with_shares
+from actors.steps.open_run.flowing.link_shares import (
+    DOWN,
+    OVERRATED,
+    UP,
+    Party,
+    SiteHelp,
+    SiteLoad,
+    SiteRate,
+    round_shares,
+    whole_weights,
+    with_shares,
+)
 from actors.steps.open_run.flowing.memory import FlowMemory, RunningAverage
-from actors.steps.open_run.flowing.site_rates import DOWN, UP, SiteHelp, SiteLoad, SiteRate
 from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK
 
 DOWNLINK_MARGIN = 1.1

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
 
 from actors.steps.consensus.leader_messages import ReadyToCommit
-from actors.steps.core.fault_kinds import USUAL_ROUNDS, Fault
+from actors.steps.core.fault_record import USUAL_ROUNDS, Fault
 from actors.steps.core.measured_speeds import SLOWEST_UPLINK
 from actors.steps.core.stage_assignment import serving
 from actors.steps.core.step_state import StepContext

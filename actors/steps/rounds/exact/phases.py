@@ -7,16 +7,14 @@ from dataclasses import replace
 from actors.run_events.planning import NoMicrobatchDone
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled
-from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.fault_record import Fault
 from actors.steps.core.founders import founders_among
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
-from actors.steps.rounds.exact.averages import AveragingRounds
 from actors.steps.rounds.exact.planner import Planner
-from actors.steps.rounds.shared.average_phase import BaseAveragePhase
-from actors.steps.rounds.shared.leader_phase import LeaderPhase
+from actors.steps.rounds.shared.averages import AveragingRounds
+from actors.steps.rounds.shared.leader_phase import DONE_DEPTH, BaseAveragePhase, BaseWorkPhase, LeaderPhase
 from actors.steps.rounds.shared.led_slot import LedSlot
-from actors.steps.rounds.shared.work_phase import DONE_DEPTH, BaseWorkPhase
 from actors.steps.view_change.view_change import lets_leave
 
 

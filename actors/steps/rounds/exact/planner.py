@@ -12,18 +12,16 @@ from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, Strag
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan
-from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink
-from actors.steps.core.connected_workers import Unreachable, connected, find_route
-from actors.steps.core.fault_kinds import Fault
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink, has_holders
+from actors.steps.core.fault_record import Fault
 from actors.steps.core.founders import founders_among
 from actors.steps.core.policies import ValidationPolicy
-from actors.steps.core.route_choice import RouteChoice
+from actors.steps.core.route_choice import RouteChoice, Unreachable, connected, find_route
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import MAX_DOUBLINGS
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
-from actors.steps.rounds.exact.merged_plan import merge_plans
 from actors.steps.rounds.shared.planner import Key, RoundPlanner
 from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, segments
 
@@ -71,7 +69,7 @@ class Planner(RoundPlanner):
 
     def adopt_reported(self, reports: Mapping[str, MemberReport]) -> set[Key]:
         """Each member may hold only its own rows."""
-        return merge_plans(self._context, self._context.trust.believed_plans(reports))
+        return _merge_plans(self._context, self._context.trust.believed_plans(reports))
 
     def take_over(self, given_up: Iterable[Key] = (), losses: Sequence[float] = ()) -> None:
         """What is not under way begins again."""
@@ -437,3 +435,51 @@ class Planner(RoundPlanner):
             able = [peer for peer in (*former, *(before.credited if before else ())) if peer in counted.workers]
             possible = [peers[-1] if peers else "" for peers in self._member_reports.by_stage(able)]
         return tuple(known or maybe for known, maybe in zip(counted.holders(key[1]), possible, strict=True))
+
+
+# The plan that a new leader continues, from the rows that members hold of it.
+
+
+def _merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> set[Key]:
+    """Adopt the newest route that any member knows of each microbatch. Return those that a member has given up.
+
+    Members may have followed different plans. A route that a later one has replaced still tells who may have counted
+    its microbatch, but the microbatch does not come back on it.
+    """
+    ours = (context.paxos.slot, context.paxos.promised)
+    earlier = {peer: one for peer, one in reports.items() if one.last_plan[:2] < ours}  # else no plan could replace it
+    newest = max(earlier.values(), key=lambda report: report.last_plan, default=None)
+    if newest is None:
+        return set()
+    if not context.cuts_orders:
+        context.adopt_plan(newest.last_plan, newest.routes)
+        return set()
+    rows: dict[Purpose, dict[int, tuple[int, ...]]] = {Purpose.TRAIN: {}, Purpose.VALIDATE: {}}
+    for report in earlier.values():
+        for purpose, merged in rows.items():
+            theirs = _rows(report, purpose)
+            merged |= {index: row for index, row in theirs.items() if row > merged.get(index, ())}
+    size = context.setup.num_microbatches
+    stages = context.setup.stages
+    first = next(
+        (index for index, row in newest.routes.train.items() if not has_holders(row, stages)), newest.routes.first
+    )
+    train = {
+        index: row
+        for index, row in sorted(rows[Purpose.TRAIN].items())
+        if index // size == first // size or has_holders(row, stages)
+    }
+    context.plan.last_plan, number = (0, 0, 0), max(newest.last_plan, context.plan.last_plan)
+    context.adopt_plan(number, replace(newest.routes, train=train, validate=rows[Purpose.VALIDATE]))
+    return {
+        (purpose, index)
+        for (purpose, index), route in context.plan.routes.items()
+        for peer in (route.origin, *route.replicas)
+        if (one := earlier.get(peer)) is not None
+        and one.last_plan >= route.plan
+        and _rows(one, purpose).get(index) != rows[purpose][index]
+    }
+
+
+def _rows(report: MemberReport, purpose: Purpose) -> dict[int, tuple[int, ...]]:
+    return report.routes.train if purpose is Purpose.TRAIN else report.routes.validate

@@ -7,11 +7,9 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from actors.steps.consensus.committed_view import CommittedView, Voter
-from actors.steps.consensus.flow_orders import FlowAverage
 from actors.steps.consensus.leader_messages import PackedRows, Plan, StartAveraging
-from actors.steps.consensus.planned_route import ORIGIN, RouteTable, has_holders
-from actors.steps.schema.bitmap import from_bitmap, is_below, to_bitmap
-from actors.steps.schema.packed_work import PackedWork
+from actors.steps.consensus.planned_route import ORIGIN, FlowAverage, RouteTable, has_holders
+from actors.steps.schema.packed_work import PackedWork, from_bitmap, is_below, to_bitmap
 
 Rows = dict[int, tuple[int, ...]]
 

@@ -1,18 +1,23 @@
-"""All that differs between the kinds of round."""
+"""The kinds of round: all that differs between them, the exact kind, and the choice of the one under way."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import ClassVar
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, StartAveraging
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.rounds.exact.phases import AveragePhase, ExactSlot, WorkPhase
+from actors.steps.rounds.exact.planner import Planner
+from actors.steps.rounds.shared.averages import AveragingRounds
 from actors.steps.rounds.shared.leader_phase import Phase
 from actors.steps.rounds.shared.led_slot import LedSlot
-from actors.steps.rounds.shared.part_rules import PartRules, Replica
-from actors.steps.rounds.shared.work import RoundWork, Worker
+from actors.steps.rounds.shared.part_rules import ExactPartRules, PartRules, Replica
+from actors.steps.rounds.shared.work import ExactWork, RoundWork, Worker
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
 
@@ -103,3 +108,83 @@ class RoundKind(ABC):
     def may_return(self, peer: str) -> bool:
         """Whether a member whose suspension has run out may work again."""
         return True
+
+
+# Puts the parts of exact rounds together.
+
+
+class ExactRounds(RoundKind):
+    """Single steps, and rounds that wait for every microbatch."""
+
+    outlasts_convictions = False
+
+    def slot(self, admission_queue: AdmissionQueue) -> LedSlot:
+        reports = MemberReports(self._context)
+        planner = Planner(self._context, reports)
+        slot = ExactSlot(self._context, admission_queue, reports, planner, AveragingRounds(self._context, reports))
+        reports.excluded |= slot.without_work  # the average would wait for them
+        return slot
+
+    def work_phase(self, slot: LedSlot, saver: CheckpointSaver) -> Phase:
+        return WorkPhase(slot, saver)
+
+    def average_phase(self, slot: LedSlot) -> Phase:
+        return AveragePhase(slot)
+
+    @property
+    def carries_reports(self) -> bool:
+        return self._context.is_large
+
+    def work(self, worker: Worker) -> RoundWork:
+        return ExactWork(self._context, worker)
+
+    def part_rules(self, replica: Replica) -> PartRules:
+        return ExactPartRules(self._context, replica)
+
+    def fits(self, order: StartAveraging) -> bool:
+        if order.gaps:
+            return False
+        if order.absent is not None:  # it sees only its own microbatches, and signs the length instead
+            return self._context.cuts_orders
+        count = order.length * self._context.setup.num_microbatches
+        return all(sum(len(order.work.get(peer, ())) for peer in group) == count for group in order.groups.values())
+
+    def ends_averages(self, plan: Plan) -> bool:
+        return plan.drops_averages
+
+    def wants_report(self, group: frozenset[str]) -> bool:
+        return not self._context.plan.workers >= group
+
+    def told(self, report: MemberReport) -> MemberReport:
+        return report
+
+    @property
+    def has_routine_checks(self) -> bool:
+        return False
+
+    def meets_common_weights(self, index: int, *, is_in_first_plan: bool) -> bool:
+        return is_in_first_plan
+
+    def watches_newcomers(self, index: int) -> bool:
+        return True
+
+    def time_for_checks_s(self, due: float) -> float:
+        return self._context.setup.min_timeout_s
+
+
+# The one place that chooses the kind of round.
+
+
+class RoundKinds:
+    """Exact rounds, and the kinds that extensions add.
+
+    Each decision chooses anew: a run with another kind of round also has exact steps, such as its closing one.
+    """
+
+    def __init__(self, context: StepContext, added: Sequence[RoundKind] = ()) -> None:
+        self.all: tuple[RoundKind, ...] = (ExactRounds(context), *added)
+
+    @property
+    def current(self) -> RoundKind:
+        """The kind of the round under way."""
+        return next(kind for kind in reversed(self.all) if kind.applies)

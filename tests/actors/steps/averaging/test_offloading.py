@@ -14,8 +14,8 @@ from actors.steps.core import arrays
 from actors.steps.core.arrays import SMALLEST_OFFLOADED, same_squares, sum_of_squares
 from actors.steps.core.effects import GiveWay, Offload, Send
 from actors.steps.core.events import OffloadDone, Resumed
-from actors.steps.rounds.exact import part_rules
 from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.rounds.shared import part_rules as part_rules
 from sharding.config import AveragingConfig
 from tests.actors.steps.averaging.test_replica_round import GATHER, MINE, SCATTER, order, piece, receive
 from tests.actors.steps.support.parts import STEP, clear, context, vector, wanted

@@ -2,8 +2,7 @@
 
 import pytest
 
-from actors.steps.core.fault_kinds import Fault
-from actors.steps.core.fault_record import LONGEST_SUSPENSION, REMEMBERED_ROUNDS, FaultRecord
+from actors.steps.core.fault_record import LONGEST_SUSPENSION, REMEMBERED_ROUNDS, Fault, FaultRecord
 
 
 def end_rounds(record, count=1):

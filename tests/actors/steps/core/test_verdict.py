@@ -14,7 +14,7 @@ from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer,
 from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.core.arrays import PROJECTIONS
 from actors.steps.core.verdict import convictions_error, distance, points_elsewhere, proves, signed
-from actors.steps.schema.digest import digest
+from actors.steps.schema.message import digest
 from orchestrator.artifacts.verification.convictions import Convictions, unproven
 from orchestrator.testing.stub_crypto import StubCrypto
 

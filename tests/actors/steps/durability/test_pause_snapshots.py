@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from actors.steps.core.effects import SaveSnapshot
-from actors.steps.durability.pause_snapshots import PauseSnapshots
+from actors.steps.durability.local_snapshots import PauseSnapshots
 from tests.actors.steps.support import parts
 
 

@@ -11,7 +11,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.quorum import Quorum
+from actors.steps.leadership.leader_election import Quorum
 from tests.actors.steps.support.builders import context_of, decision_of, reported, sent, voters
 
 M = TypeVar("M")

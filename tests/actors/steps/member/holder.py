@@ -15,8 +15,7 @@ from actors.steps.dispatcher import Dispatcher
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.leadership.quorum import Quorum
+from actors.steps.leadership.leader_election import LeaderElection, Quorum
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.stage_state import StageState

@@ -12,8 +12,7 @@ from actors.steps.core.events import GradientExported
 from actors.steps.dispatcher import Dispatcher
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.leadership.quorum import Quorum
+from actors.steps.leadership.leader_election import LeaderElection, Quorum
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin

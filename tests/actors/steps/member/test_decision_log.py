@@ -16,7 +16,7 @@ from actors.steps.consensus.messages import Accept, Accepted, Decided, Prepare, 
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from actors.steps.state_transfer.messages import StateOffer, StateRequest
 from tests.actors.steps.support.builders import (
     Desk,

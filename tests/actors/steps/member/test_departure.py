@@ -10,7 +10,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest, LeaveRequest
 from actors.steps.consensus.messages import Accept, Decided, DecisionRequest
 from actors.steps.core import effects, events
-from actors.steps.member.going_away import SNAPSHOT_S
+from actors.steps.member.departure import SNAPSHOT_S
 from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from tests.actors.steps.support.builders import (
     Desk,

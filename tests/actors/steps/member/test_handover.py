@@ -10,9 +10,7 @@ from actors.steps.core import effects
 from actors.steps.core.events import Interrupted
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.messages import HandingOver
-from actors.steps.member.going_away import STEP_S
-from actors.steps.member.handover import Handover
-from actors.steps.member.interruption import PASSES_S
+from actors.steps.member.departure import PASSES_S, STEP_S, Handover
 from tests.actors.steps.support import parts
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.decision import Decision
-from actors.steps.member.proposal_check import ProposalCheck
+from actors.steps.consensus.evidence import SignedSum
+from actors.steps.member.acceptor import ProposalCheck
 from actors.steps.planning.signed_averages import sign_average, statement
-from actors.steps.schema.signed_sum import SignedSum
 from tests.actors.steps.support.builders import (
     commit_of,
     commit_record,

@@ -9,7 +9,7 @@ import pytest
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.member_reports import MemberReports
-from actors.steps.rounds.exact.averages import AveragingRounds
+from actors.steps.rounds.shared.averages import AveragingRounds
 from tests.actors.steps.support.builders import context_of, decision_of, prepared_of, report_of, survey_of, voters
 
 MEMBERS = voters(a=0, b=0, c=1, d=1)

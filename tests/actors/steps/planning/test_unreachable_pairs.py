@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.core.connected_workers import disconnected
+from actors.steps.core.route_choice import disconnected
 from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
 from tests.actors.steps.support.builders import context_of, decision_of, report_of, survey_of, voters
 

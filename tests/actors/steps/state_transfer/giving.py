@@ -9,7 +9,7 @@ from actors.steps.core.arrays import Float32, digest
 from actors.steps.core.effects import StoreChunk
 from actors.steps.core.events import ChunkStored, StateExported
 from actors.steps.core.step_state import PendingUpdate, StepContext
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, StateOffer, StateRequest, TransferKind
 from actors.steps.state_transfer.provider import StateProvider

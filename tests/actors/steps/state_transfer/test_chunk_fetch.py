@@ -5,8 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from actors.steps.core.arrays import Float32
-from actors.steps.state_transfer.chunk_fetch import AverageFetch
-from actors.steps.state_transfer.chunks import Chunking
+from actors.steps.state_transfer.chunk_fetch import AverageFetch, Chunking
 from actors.steps.state_transfer.messages import StateOffer, TransferKind
 
 VALUES = np.arange(23, dtype=np.float32)

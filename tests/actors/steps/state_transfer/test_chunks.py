@@ -9,7 +9,7 @@ import pytest
 from blake3 import blake3
 
 from actors.steps.core.arrays import digest
-from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
+from actors.steps.state_transfer.chunk_fetch import Chunking, state_chunk_size
 from tests.actors.steps.support.parts import hash_of_average
 
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from actors.steps.state_transfer.chunk_fetch import WINDOW
-from actors.steps.state_transfer.download import FILE_CHUNK_BYTES, Download
+from actors.steps.state_transfer.chunk_fetch import FILE_CHUNK_BYTES, WINDOW, Download
 from actors.steps.state_transfer.messages import TransferKind
 
 CHUNKS = 64

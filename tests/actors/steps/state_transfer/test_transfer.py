@@ -9,8 +9,7 @@ import pytest
 
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.core import effects, events
-from actors.steps.state_transfer.chunk_fetch import WINDOW, AverageFetch
-from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
+from actors.steps.state_transfer.chunk_fetch import WINDOW, AverageFetch, Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import StateChunk, StateOffer, StateRequest, TransferKind
 from orchestrator.testing.faults import WorldFault
 from tests.actors.steps.support.parts import hash_of_average

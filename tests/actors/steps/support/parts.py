@@ -22,7 +22,7 @@ from actors.steps.extension import extensions_of
 from actors.steps.pipeline.messages import Forward
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.state_transfer.chunks import Chunking
+from actors.steps.state_transfer.chunk_fetch import Chunking
 from tests.actors.steps.support.signatures import proofs_of
 
 FLOOR, BEAT = 2.0, 1.0

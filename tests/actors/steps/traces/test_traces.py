@@ -8,7 +8,7 @@ from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.core.effects import ApplyUpdate
 from actors.steps.member.plan_follower import PlanFollower
-from actors.steps.planning.counted_microbatches import CountedMicrobatches
+from actors.steps.planning.member_reports import CountedMicrobatches
 from actors.steps.rounds.exact.planner import Planner
 from tests.actors.steps.traces.player import play
 

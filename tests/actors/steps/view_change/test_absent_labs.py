@@ -8,8 +8,7 @@ import pytest
 
 from actors.steps.consensus.leader_messages import LabsAwaited
 from actors.steps.core.effects import Send
-from actors.steps.view_change.absent_labs import awaited_disks
-from actors.steps.view_change.returning_stages import ReturningLabs
+from actors.steps.view_change.lost_stage import ReturningLabs, awaited_disks
 from tests.actors.steps.support.builders import context_of, decision_of, report_of, survey_of, voters, waiting_of
 
 LABS = voters(a=0, b=1, c=1, d=0)

@@ -13,9 +13,9 @@ from actors.steps.core.events import CheckpointsListed
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.planning.member_reports import MemberReports
-from actors.steps.view_change.empty_stages import stand_in
 from actors.steps.view_change.lost_stage import LostStageWatch, StartFailure
 from actors.steps.view_change.rollback import NoRollback
+from actors.steps.view_change.view_change import stand_in
 from sharding.config import LayoutConfig
 from sharding.train_config import LostStagePolicy
 from tests.actors.steps.support.builders import (

@@ -7,8 +7,15 @@ from dataclasses import replace
 import pytest
 
 from actors.run_events.shares import WishIgnored
-from actors.steps.consensus.holdings import holdings_of, largest_share, refusal
-from actors.steps.core.stage_assignment import founders_above_share, groups_error, stage_for, within_share
+from actors.steps.core.stage_assignment import (
+    founders_above_share,
+    groups_error,
+    holdings_of,
+    largest_share,
+    refusal,
+    stage_for,
+    within_share,
+)
 from actors.steps.view_change.admission_queue import StageDenial
 from checkpoint.format.holdings import Holding, Holdings
 from sharding.config import LayoutConfig

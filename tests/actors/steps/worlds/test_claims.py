@@ -9,7 +9,7 @@ import pytest
 
 from actors.steps.consensus.leader_messages import ReadyToCommit, SpeedChanged
 from actors.steps.core import effects, events
-from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.fault_record import Fault
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Forward, MicrobatchDone
 from benchmarks.open.world import OpenRunWorld

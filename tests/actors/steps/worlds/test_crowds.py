@@ -12,7 +12,7 @@ from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.core import effects
 from actors.steps.core.arrays import digest
-from actors.steps.core.connected_workers import disconnected
+from actors.steps.core.route_choice import disconnected
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.open_run.flowing.messages import SumTerm
 from actors.steps.open_run.flowing.useful_uplink import MBIT

@@ -11,10 +11,9 @@ from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.messages import Dispute
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.core import effects
-from actors.steps.core.fault_kinds import Fault
+from actors.steps.core.fault_record import Fault, suspensions_in
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.suspensions import suspensions_in
 from actors.steps.open_run.flowing.messages import PassLog, SlicesLate
 from actors.steps.pipeline.messages import Forward, MicrobatchLate, NotFiniteReceived
 from sharding.config import AveragingConfig

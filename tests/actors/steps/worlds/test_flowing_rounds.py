@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.consensus.round_trace import Timing
+from actors.steps.consensus.commit_record import Timing
 from actors.steps.core import effects, events
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose

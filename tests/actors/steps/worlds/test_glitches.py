@@ -10,7 +10,7 @@ import pytest
 
 from actors.steps.core import effects
 from actors.steps.core.events import Received
-from actors.steps.core.fault_kinds import FIRST_SUSPENSION, MAX_STRIKES
+from actors.steps.core.fault_record import FIRST_SUSPENSION, MAX_STRIKES
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.member.glitches import MAX_ACCUSED

@@ -13,7 +13,7 @@ from actors.messaging.send_queues import MAX_QUEUED_BYTES
 from actors.steps.averaging.allreduce import WINDOW
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.core import arrays, effects, events
-from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
+from actors.steps.state_transfer.chunk_fetch import Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import StateOffer, TransferKind
 from orchestrator.testing.network import Quality
 from tests.worlds.steps.exact_model import LENGTH

@@ -8,10 +8,10 @@ import pytest
 
 from actors.run_events.planning import MicrobatchesRepeated
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.consensus.attempt import Attempt
+from actors.steps.consensus.planned_route import Attempt
 from actors.steps.core import arrays, effects
 from actors.steps.core.setup import ConsensusConfig
-from actors.steps.planning.stage_attempts import StageAttempts
+from actors.steps.planning.member_reports import StageAttempts
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
 from tests.effort import by_effort

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from actors.steps.core import effects
-from actors.steps.durability.checkpoint_progress import CheckpointProgress
-from actors.steps.durability.part_writing import PartWriting
+from actors.steps.durability.part_writing import CheckpointProgress, PartWriting
 from orchestrator.testing.faults import WorldFault
 from sharding.train_config import LostStagePolicy
 from tests.effort import by_effort, some_seeds

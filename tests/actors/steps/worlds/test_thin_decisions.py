@@ -11,8 +11,10 @@ import pytest
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.messages import Decided
 from actors.steps.core import effects, events
-from actors.steps.member import roster_transfer, thin_messages
-from actors.steps.state_transfer import download, provider
+from actors.steps.member import thin_messages
+from actors.steps.member import thin_messages as roster_transfer
+from actors.steps.state_transfer import chunk_fetch as download
+from actors.steps.state_transfer import provider
 from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, StateRequest, TransferKind
 from tests.worlds.committee.seeds import CommitteeWorld
 from tests.worlds.trace import Violation

@@ -11,7 +11,7 @@ from actors.steps.averaging import allreduce
 from actors.steps.averaging.formats import RoundedFormat
 from actors.steps.large_mesh.grid import Grid
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, clipped_sum
-from actors.steps.open_run.flowing.codec_sketch import boundaries_agree, sketches_of
+from actors.steps.open_run.flowing.codec_sums import boundaries_agree, sketches_of
 from sharding.codecs.gradient_layout import GradientLayout
 
 

@@ -7,8 +7,7 @@ import random
 
 import pytest
 
-from actors.steps.open_run.flowing.link_shares import Party, round_shares, whole_weights
-from actors.steps.open_run.flowing.site_rates import DOWN, UP, SiteLoad, SiteRates
+from actors.steps.open_run.flowing.link_shares import DOWN, UP, Party, SiteLoad, SiteRates, round_shares, whole_weights
 
 
 def stage(home_up, lab_up, lab_down, home_down=100.0):

@@ -6,7 +6,7 @@ import pytest
 
 from actors.steps.core.events import Computed
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
-from actors.steps.open_run.flowing.speed import SpeedMeter
+from actors.steps.open_run.flowing.work import SpeedMeter
 from actors.steps.pipeline.schedules import schedule_of
 from sharding.train_config import TrainConfig
 
