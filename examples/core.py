@@ -38,18 +38,18 @@ def send_through(route, index, tokens, weight, repeated):
 
 
 def train_step(mesh, microbatches, dying=None):
-    """Do one step, as its leader directs it: actors/steps/leadership/leader.py. `mesh` has each stage's replicas."""
+    """Do one step, as its leader directs it: actors/steps/member/leader.py. `mesh` has each stage's replicas."""
     losses = {}
     waiting = list(range(len(microbatches)))
     while waiting:
         index = waiting.pop(0)
-        # A real route prefers fast replicas: actors/steps/core/route_choice.py.
+        # A real route prefers fast replicas: actors/steps/shared/route_choice.py.
         route = [replicas[index % len(replicas)] for replicas in mesh]
         repeated = {stage for stage, replicas in enumerate(mesh) if any(index in one.counted for one in replicas)}
         losses[index] = send_through(route, index, microbatches[index], 1 / len(microbatches), repeated)
         if dying in route:  # gossip notices that: actors/membership/
             mesh[route.index(dying)].remove(dying)
-            waiting += dying.counted  # its sum is lost with it: actors/steps/planning/member_reports.py
+            waiting += dying.counted  # its sum is lost with it: actors/steps/pipeline/member_reports.py
 
     # The replicas of each stage add their weighted gradients to the average: actors/steps/averaging/allreduce.py.
     averages = []
@@ -58,7 +58,7 @@ def train_step(mesh, microbatches, dying=None):
         averages.append([sum(one.grad for one in same if one.grad is not None) for same in copies])
 
     # The commit. The leader proposes it once each stage has counted each microbatch once, with the factor that clips
-    # the gradient: actors/steps/planning/commit_proposal.py. Voters then agree on it: actors/steps/consensus/paxos.py.
+    # the gradient: actors/steps/rounds/commit_proposal.py. Voters then agree on it: actors/steps/consensus/paxos.py.
     # Until then nothing has changed, so any failure can be repaired.
     for replicas in mesh:
         assert sorted(index for replica in replicas for index in replica.counted) == sorted(losses)

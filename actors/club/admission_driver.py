@@ -13,10 +13,10 @@ from actors.participant.extension import ParticipantExtension, ParticipantParts
 from actors.run_events.base import RunEvent
 from actors.run_events.shares import AdmissionAwaited
 from actors.steps.consensus.membership_messages import StageRequest
-from actors.steps.core import events
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.stage_assignment import stage_for, strengths
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared import events
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.stage_assignment import stage_for, strengths
+from actors.steps.shared.step_state import StepContext
 from checkpoint.admissions import Admissions, Applicant, spans_of, stored_applicants
 from checkpoint.format.errors import StoreError
 from checkpoint.sealing.charter import machine_code

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from actors.club.agreed_file import Agreed, requested_commits
 from actors.steps.consensus.membership_messages import ChangeOrder
-from actors.steps.core.steering_rules import commit_to_return_to, is_valid, owners_changes
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.steering_rules import commit_to_return_to, is_valid, owners_changes
+from actors.steps.shared.step_state import StepContext
 from checkpoint.format.names import CheckpointId
 
 LOOK_S = 2.0

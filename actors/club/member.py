@@ -13,9 +13,9 @@ from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import FoundersWait, ParticipantExtension, ParticipantParts
 from actors.participant.storage.state_dir import NOTICE, removed_machines
 from actors.steps.consensus.membership_messages import ChangeOrder, ChangeSettings
-from actors.steps.core import events
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared import events
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.step_state import StepContext
 
 FOUNDERS_S = 30.0
 """A founder looks for the others for this long, and then takes view 0 from the host's list.

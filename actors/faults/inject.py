@@ -16,8 +16,8 @@ from actors.faults.trigger import Trigger, phases_of
 from actors.interface.fault_schedule import LEADER, Fault, FaultKind, FaultTarget, StepPhase
 from actors.interface.spec import ParticipantSpec
 from actors.run_events.faults import FaultInjected
-from actors.steps.core import effects
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared import effects
+from actors.steps.shared.step_state import StepContext
 
 SEND_FIRST_S = 0.002
 """Delay of a fault that happens after a message is sent. With less, the message may be lost; with more, the participant

@@ -18,12 +18,12 @@ from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import Abort, StateAttestation
 from actors.steps.consensus.messages import Accept, Decided
-from actors.steps.core.arrays import Chunk
-from actors.steps.core.effects import Cheat, Effect, Send
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.step_state import StepContext
+from actors.steps.consensus.schema import Message
 from actors.steps.pipeline.messages import MicrobatchDone
-from actors.steps.schema.message import Message
+from actors.steps.shared.arrays import Chunk
+from actors.steps.shared.effects import Cheat, Effect, Send
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
 
 CHANGED: dict[Lie, Callable[[ReadyToCommit], ReadyToCommit]] = {
     Lie.NORM: lambda told: replace(told, sum_of_squares=math.nan),

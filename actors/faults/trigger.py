@@ -8,8 +8,8 @@ from actors.interface.fault_schedule import LEADER, Fault, StepPhase
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.messages import Accept
-from actors.steps.core import effects
-from actors.steps.core.shard_jobs import JobKind, Purpose
+from actors.steps.shared import effects
+from actors.steps.shared.shard_jobs import JobKind, Purpose
 
 
 def phases_of(effect: effects.Effect) -> tuple[StepPhase, ...]:

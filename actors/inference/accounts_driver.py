@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from actors.inference.accounting.accounts import TICK_S, Accounts, AccountsNews
 from actors.inference.accounting.key_list import KeyList
 from actors.participant.extension import ParticipantParts
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 
 
 class AccountsDriver:

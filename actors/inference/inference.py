@@ -15,9 +15,9 @@ from actors.interface.serve_config import PublishedCheckpoint
 from actors.interface.spec import ParticipantSpec
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import ParticipantExtension, ParticipantParts
-from actors.steps.core import events
-from actors.steps.core.step_state import StepContext
-from actors.steps.state_transfer.messages import TransferKind, transfer_kind
+from actors.steps.recovery.transfer_messages import TransferKind, transfer_kind
+from actors.steps.shared import events
+from actors.steps.shared.step_state import StepContext
 
 
 class Inference(ParticipantExtension):

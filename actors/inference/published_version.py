@@ -11,7 +11,7 @@ from actors.interface.serve_config import PublishedCheckpoint
 from actors.participant.extension import ParticipantParts
 from actors.participant.sealed_store import SealedStore
 from actors.run_events.checkpoints import PublishedNotLoaded
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.step_state import StepContext
 
 RETRY_S = 60.0
 

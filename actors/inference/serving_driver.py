@@ -21,8 +21,8 @@ from actors.inference.shard_calls import Generate, KeepCopies
 from actors.inference.spent_scores import StoredSpentScores
 from actors.participant.extension import ParticipantParts
 from actors.steps.consensus.timeline import step_id
-from actors.steps.core import effects, events
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared import effects, events
+from actors.steps.shared.step_state import StepContext
 from sharding.generation.batch import Computed
 
 LINKS_READ_S = 1.0

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.interface.token_source import Int32, PairSource, TokenSource
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared.shard_jobs import Purpose
 from sharding.packed_rows import ID_BITS, is_distilled
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.pairs import PairPlan, PassId

@@ -12,7 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from actors.steps.schema.message import ADDED, digest
+from actors.steps.consensus.schema import ADDED, digest
 
 PAGE_ROWS = 256
 """Rows that are signed and sent together."""

@@ -17,7 +17,7 @@ from typing import ClassVar, NamedTuple
 import msgpack
 from blake3 import blake3
 
-from actors.steps.schema.message import Channel
+from actors.steps.consensus.schema import Channel
 from actors.unpacking import unpack_untrusted
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.mailbox import ASKING, LOG, REACHED

@@ -16,8 +16,8 @@ from actors.messaging.send_queues import SendLimits, SendQueues
 from actors.run_events.base import RunEvent
 from actors.run_events.participant import MessageDropped
 from actors.steps.consensus.commit_record import Traffic
-from actors.steps.core import events
-from actors.steps.core.shard_jobs import Payload
+from actors.steps.shared import events
+from actors.steps.shared.shard_jobs import Payload
 from actors.transport.base import Transport
 from actors.transport.link_table import keeps_link
 from actors.transport.wire.values import Array, Peer

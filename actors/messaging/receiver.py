@@ -11,7 +11,7 @@ from actors.messaging.peer_links import PeerLinks
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.run_events.base import RunEvent
 from actors.run_events.participant import MessageRefused, PeerSlowed
-from actors.steps.core import events
+from actors.steps.shared import events
 from actors.transport.connections.peer_usage import WORK_PER_S
 from actors.transport.wire.values import Array, TensorSpec
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from actors.interface.spec import ParticipantSections
 from actors.keeping.listing import FilesKept
-from actors.steps.schema.message import Channel, Message
+from actors.steps.consensus.schema import Channel, Message
 from actors.steps.sender_rules import all_rules
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
 from sharding.extensions import Hook

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from actors.interface.spec import ParticipantSpec
 from actors.messaging.registry import BACKGROUND
-from actors.steps.core.shard_jobs import ChunkOf, Payload, TokensOf
+from actors.steps.shared.shard_jobs import ChunkOf, Payload, TokensOf
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.values import Array

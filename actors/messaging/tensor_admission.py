@@ -11,14 +11,14 @@ from actors.interface.spec import ParticipantSpec
 from actors.steps.averaging.formats import largest_rounded_chunk
 from actors.steps.averaging.messages import GradientSlice, RequestedChunk
 from actors.steps.checks.messages import Recorded
+from actors.steps.consensus.schema import Message
 from actors.steps.consensus.timeline import follows, step_of
-from actors.steps.core.arrays import largest_chunk
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
-from actors.steps.schema.message import Message
-from actors.steps.state_transfer.chunk_fetch import FILE_CHUNK_BYTES, Chunking, state_chunk_size
-from actors.steps.state_transfer.messages import StateChunk, TransferKind, transfer_kind
+from actors.steps.recovery.chunk_fetch import FILE_CHUNK_BYTES, Chunking, state_chunk_size
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind, transfer_kind
+from actors.steps.shared.arrays import largest_chunk
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.shard_jobs import Purpose
 from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype
 from sharding.codecs.gradient_layout import gradient_layout

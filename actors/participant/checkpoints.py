@@ -25,11 +25,11 @@ from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotLis
 from actors.run_events.shares import HoldingsNotRecorded
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import NO_CHECKPOINT
-from actors.steps.core import effects, events
-from actors.steps.core.stage_assignment import holdings_of
-from actors.steps.core.steering_rules import losses_in_manifest
-from actors.steps.core.store_access import best_in_manifest, known_manifests
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects, events
+from actors.steps.shared.checkpoint_rules import best_in_manifest, known_manifests
+from actors.steps.shared.stage_assignment import holdings_of
+from actors.steps.shared.steering_rules import losses_in_manifest
 from checkpoint.catalog import CheckpointState, inspect
 from checkpoint.commit import commit
 from checkpoint.format.best_step import BEST, BestStep

@@ -16,7 +16,7 @@ from actors.participant.node_keeping import NodeKeeping
 from actors.participant.offloader import Offloader
 from actors.participant.storage.stable_storage import StableStorage
 from actors.shards.supervisor import ShardSupervisor
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 
 
 @dataclass(eq=False, repr=False)

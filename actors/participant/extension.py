@@ -19,9 +19,9 @@ from actors.messaging.peer_links import MeshTransport, PeerLinks
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.event_log import EventLog
 from actors.shards.supervisor import ShardSupervisor
-from actors.steps.core import events
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared import events
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.step_state import StepContext
 
 
 class ParticipantCrypto(Crypto, Protocol):

@@ -31,13 +31,13 @@ from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CopiesNotKept, CopyDamaged
 from actors.steps.consensus.decision import NamedManifest
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import ChunkOf, Payload
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import known_manifests
-from actors.steps.durability.last_save import load_allowance_s
-from actors.steps.state_transfer.chunk_fetch import FILE_CHUNK_BYTES
-from actors.steps.state_transfer.messages import StateChunk
+from actors.steps.recovery.chunk_fetch import FILE_CHUNK_BYTES
+from actors.steps.recovery.deadlines import load_allowance_s
+from actors.steps.recovery.transfer_messages import StateChunk
+from actors.steps.shared import effects, events
+from actors.steps.shared.checkpoint_rules import known_manifests
+from actors.steps.shared.shard_jobs import ChunkOf, Payload
+from actors.steps.shared.step_state import StepContext
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId

@@ -25,7 +25,7 @@ from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.steps.consensus.evidence import Pardon
 from actors.steps.consensus.membership_messages import ChangeOrder
-from actors.steps.durability.last_save import longest_stop_s
+from actors.steps.recovery.deadlines import longest_stop_s
 from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:

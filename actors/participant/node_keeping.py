@@ -12,10 +12,10 @@ from actors.keeping.choice import Disk, people_with, stage_copies
 from actors.keeping.listing import DISK, LEAVING
 from actors.participant.keeping_driver import IMPOSSIBLE_S, LOOK_S, KeepingDriver
 from actors.run_events.base import RunEvent
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import Payload
-from actors.steps.core.step_state import StepContext
-from actors.steps.durability.last_save import load_allowance_s
+from actors.steps.recovery.deadlines import load_allowance_s
+from actors.steps.shared import effects, events
+from actors.steps.shared.shard_jobs import Payload
+from actors.steps.shared.step_state import StepContext
 from checkpoint.catalog import CheckpointState, inspect
 from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId

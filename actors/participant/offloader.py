@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from actors.steps.core.effects import Offload
-from actors.steps.core.events import OffloadDone
+from actors.steps.shared.effects import Offload
+from actors.steps.shared.events import OffloadDone
 from sharding.limits import usable_cores
 
 MAX_THREADS = 8

@@ -59,11 +59,11 @@ from actors.steps.consensus.membership_messages import (
     RemoveVoters,
     removal_text,
 )
-from actors.steps.core import events
-from actors.steps.core.store_access import has_store
+from actors.steps.consensus.schema import Message
 from actors.steps.protocol import StepProtocol
-from actors.steps.schema.message import Message
-from actors.steps.state_transfer.messages import TransferKind, transfer_kind
+from actors.steps.recovery.transfer_messages import TransferKind, transfer_kind
+from actors.steps.shared import events
+from actors.steps.shared.checkpoint_rules import has_store
 from actors.transport.connections.messages import SOFTWARE
 from sharding.extensions import Hook
 

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable
 
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.step_state import StepContext
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 

@@ -25,9 +25,9 @@ from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, TrusteesAwaited
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision
-from actors.steps.core import effects, events
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store, known_manifests
+from actors.steps.shared import effects, events
+from actors.steps.shared.checkpoint_rules import has_store, known_manifests
+from actors.steps.shared.step_state import StepContext
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId

@@ -31,11 +31,11 @@ from actors.run_events.participant import ProcessorWait
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_profiles
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT
-from actors.steps.core.stage_assignment import group_of, holdings_of, largest_share, without_stand_in
-from actors.steps.core.steering_rules import why_not_steerable
-from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
-from actors.steps.view_change.lost_stage import lab_names
+from actors.steps.recovery.lost_stage import lab_names
+from actors.steps.shared.stage_assignment import group_of, holdings_of, largest_share, without_stand_in
+from actors.steps.shared.steering_rules import why_not_steerable
+from actors.steps.shared.step_state import StepContext
 from actors.transport.wire.values import LinkState
 from checkpoint.format.names import CheckpointId
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters

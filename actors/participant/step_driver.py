@@ -12,9 +12,9 @@ from actors.faults.trigger import step_of
 from actors.interface.clock import Clock
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.storage.stable_storage import StableStorage
-from actors.steps.core import events
-from actors.steps.core.effects import Effect
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import events
+from actors.steps.shared.effects import Effect
 
 MAX_TICK_S = 0.5
 """Longest time between two looks at the clock. Longer ones save little; shorter ones notice a stall sooner."""

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from actors.shards.extension import ShardCall
 from actors.shards.operations import Answer, Operation
-from actors.steps.core.shard_jobs import Job, NotFinite
+from actors.steps.shared.shard_jobs import Job, NotFinite
 from checkpoint.format.slices import TensorSlice
 from sharding.devices import Device
 from sharding.plan.pairs import NO_TALLY, PairTally

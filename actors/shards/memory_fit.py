@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from actors.interface.spec import ParticipantSections, ParticipantSpec, step_setup
-from actors.steps.core.setup import StepSections
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT, schedule_of
-from actors.steps.state_transfer.provider import kept_averages
+from actors.steps.recovery.provider import kept_averages
+from actors.steps.shared.setup import StepSections
 from sharding.codecs.gradient_layout import codec_sums
 from sharding.devices import BF16_CAPABILITY
 from sharding.extensions import Hook, MissingExtensionError

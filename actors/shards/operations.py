@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from actors.shards.storage.state_saver import StateWritten
-from actors.steps.core import effects, events
-from actors.steps.core.arrays import KeptGradient
+from actors.steps.shared import effects, events
+from actors.steps.shared.arrays import KeptGradient
 
 Operation = effects.ShardOperation
 

@@ -30,10 +30,10 @@ from actors.shards.handover import Handover, Handovers, WrittenResult
 from actors.shards.operations import WRITES, Answer, Operation, combine
 from actors.shards.shard_actor import ShardActor
 from actors.shards.shared_vectors import FP32, SharedVectors
-from actors.steps.core.arrays import Float32, KeptGradient, rank_ranges
-from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameters
-from actors.steps.core.events import GradientExported
-from actors.steps.core.shard_jobs import Job, NotFinite
+from actors.steps.shared.arrays import Float32, KeptGradient, rank_ranges
+from actors.steps.shared.effects import ApplyUpdate, ExportGradient, HashParameters
+from actors.steps.shared.events import GradientExported
+from actors.steps.shared.shard_jobs import Job, NotFinite
 from sharding.plan.pairs import NO_TALLY
 from sharding.plan.tensor_split import proportional_ranges
 

@@ -15,10 +15,10 @@ import numpy.typing as npt
 
 from actors.interface.counted_tokens import loss_scale, split_labels
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core.arrays import PROJECTIONS, tensors_digest
-from actors.steps.core.effects import Recompute
-from actors.steps.core.events import Recomputed
-from actors.steps.core.shard_jobs import Purpose, answers_tokens
+from actors.steps.shared.arrays import PROJECTIONS, tensors_digest
+from actors.steps.shared.effects import Recompute
+from actors.steps.shared.events import Recomputed
+from actors.steps.shared.shard_jobs import Purpose, answers_tokens
 from sharding.plan.tensor_split import proportional_ranges
 
 Array = npt.NDArray[Any]

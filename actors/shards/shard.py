@@ -27,12 +27,12 @@ from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts
 from actors.shards.storage.shared_reads import SharedReads
 from actors.shards.storage.state_saver import StateSaver, fetched_state, own_state_of, snapshot_folder, spill_folder
 from actors.steps.averaging.formats import RoundedFormat
-from actors.steps.core import effects, events
-from actors.steps.core.arrays import MAX_AVERAGES, Float32, KeptGradient
-from actors.steps.core.arrays import sum_of_squares as _sum_of_squares
-from actors.steps.core.effects import ExportGradient
-from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.shared import effects, events
+from actors.steps.shared.arrays import MAX_AVERAGES, Float32, KeptGradient
+from actors.steps.shared.arrays import sum_of_squares as _sum_of_squares
+from actors.steps.shared.effects import ExportGradient
+from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.finite import FiniteGuard, InputNotFiniteError, are_finite

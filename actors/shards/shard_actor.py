@@ -34,10 +34,10 @@ from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart
 from actors.shards.step_tracer import StepTracer
-from actors.steps.core.effects import ApplyUpdate, ExportGradient, InnerStep, Recompute
-from actors.steps.core.events import GradientExported
-from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.shared.effects import ApplyUpdate, ExportGradient, InnerStep, Recompute
+from actors.steps.shared.events import GradientExported
+from actors.steps.shared.shard_jobs import JobKind
 from checkpoint.format.slices import TensorSlice
 from checkpoint.storage.user_folders import user_folder
 from checkpoint.storage.written_paths import UnusableFolderError
@@ -54,7 +54,7 @@ from sharding.zero.heap import keep_small_heap, return_freed_memory
 if TYPE_CHECKING:
     from actors.interface.spec import ParticipantSpec
     from actors.shards.operations import Answer, Operation
-    from actors.steps.core.shard_jobs import Job
+    from actors.steps.shared.shard_jobs import Job
     from sharding.engine.engine import EngineSpec
 
 ACTIVITIES = {

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from actors.steps.core.arrays import Float32
+from actors.steps.shared.arrays import Float32
 
 FP32 = 4
 """Bytes of a value."""

@@ -15,7 +15,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.weights import SourceUnusable, WeightsDiskFailed
 from actors.shards.source_weights import SourceWeights
 from actors.shards.storage.frozen_weights import KeptWeights, WeightChunks
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.stage_tensors import stage_shapes
 

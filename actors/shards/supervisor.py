@@ -34,8 +34,8 @@ from actors.shards.storage.state_saver import StateWritten, snapshot_folder
 from actors.shards.storage.stored_rounds import store_round
 from actors.shards.token_reader import TokenReader
 from actors.steps.averaging.rounding import pays_to_compile, why_not_compiled
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import ChunkOf, Job, Payload, TokensOf
+from actors.steps.shared import effects, events
+from actors.steps.shared.shard_jobs import ChunkOf, Job, Payload, TokensOf
 from actors.transport.wire.values import Array
 from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder

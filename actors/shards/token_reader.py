@@ -7,8 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from actors.interface.errors import reason
-from actors.steps.core import events
-from actors.steps.core.shard_jobs import TokensOf
+from actors.steps.shared import events
+from actors.steps.shared.shard_jobs import TokensOf
 from actors.transport.wire.values import Array
 
 AT_ONCE = 8

@@ -4,12 +4,12 @@ See docs/internals/step_protocol.md and docs/glossary.md.
 
 To add a message:
 
-1. Define it in the `messages.py` of its folder. Its base class in `actors/steps/schema/message.py` says when it is
+1. Define it in the `messages.py` of its folder. Its base class in `actors/steps/consensus/schema.py` says when it is
    admitted.
 2. Handle it in a part, with `@on_message`. Timers use `@on_timer`.
 3. Say who may send it in `actors/steps/sender_rules.py`, and the shape of its tensors in `tensor_admission.py`.
    Say what each of its fields is about in `tests/worlds/field_subjects.py`.
-4. A new operation of the shards is an effect (`actors/steps/core/effects.py`) with an answer (`events.py` beside it).
+4. A new operation of the shards is an effect (`actors/steps/shared/effects.py`) with an answer (`events.py` beside it).
    `actors/shards/shard.py` performs it, and `tests/worlds/steps/shards.py` in simulations.
 
 A member cannot prove that a neighbour has sent a value that is not finite, so its report counts only until the next

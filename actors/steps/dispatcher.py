@@ -13,25 +13,31 @@ from actors.run_events.participant import ClaimRefused, PeerUnreachable
 from actors.steps.consensus.leader_messages import Plan, StartAveraging
 from actors.steps.consensus.membership_messages import ChangeSettings
 from actors.steps.consensus.messages import DecisionRequest
-from actors.steps.core import events
-from actors.steps.core.effects import SuspectPeer
-from actors.steps.core.events import Event
-from actors.steps.core.founders import is_contributor
-from actors.steps.core.hooks import Hooks
-from actors.steps.core.parameter_hashes import awaits_hash
-from actors.steps.core.part import Part
-from actors.steps.core.shard_jobs import Payload
-from actors.steps.core.step_state import StepContext
-from actors.steps.durability.local_snapshots import LocalSnapshots
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess
-from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.member.thin_messages import CARRIERS, RosterTransfer, ThinMessages
+from actors.steps.consensus.schema import AskingMessage, Channel, Message, SlotMessage, StepMessage
+from actors.steps.member.decision_transfer import CARRIERS, RosterTransfer, ThinMessages
+from actors.steps.member.leader import Leader
+from actors.steps.member.leader_election import LeaderElection
 from actors.steps.pipeline.messages import Forward
-from actors.steps.schema.message import AskingMessage, Channel, Message, SlotMessage, StepMessage
+from actors.steps.recovery.checkpoint_messages import (
+    CheckpointAnnounced,
+    PartWritten,
+    StageComplete,
+    StillSaving,
+    StoreAccess,
+)
+from actors.steps.recovery.fetcher import StateFetcher
+from actors.steps.recovery.local_snapshots import LocalSnapshots
+from actors.steps.recovery.transfer_messages import transfer_kind
 from actors.steps.sender_rules import Rule, all_rules
-from actors.steps.state_transfer.fetcher import StateFetcher
-from actors.steps.state_transfer.messages import transfer_kind
+from actors.steps.shared import events
+from actors.steps.shared.effects import SuspectPeer
+from actors.steps.shared.events import Event
+from actors.steps.shared.founders import is_contributor
+from actors.steps.shared.hooks import Hooks
+from actors.steps.shared.parameter_hashes import awaits_hash
+from actors.steps.shared.part import Part
+from actors.steps.shared.shard_jobs import Payload
+from actors.steps.shared.step_state import StepContext
 
 # Messages kept for one peer, and bytes of their tensors. Beyond that, the peer's oldest messages are dropped. The
 # transport stops reading a peer earlier: at 256 MiB, plus the message that it has begun.

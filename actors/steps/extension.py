@@ -14,13 +14,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from actors.steps.consensus.proof import Signatures
-from actors.steps.core.part import Part
-from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection
+from actors.steps.member.leader import Leader
+from actors.steps.member.leader_election import LeaderElection
+from actors.steps.rounds.kind import RoundKind
 from actors.steps.rounds.replica_round import ReplicaRound
-from actors.steps.rounds.shared.kind import RoundKind
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared.part import Part
+from actors.steps.shared.step_state import StepContext
 from sharding.extensions import Hook
 
 

@@ -16,42 +16,42 @@ from actors.steps.consensus.leader_messages import LabsAwaited, StartAveraging
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import DecisionProofs, Signatures
-from actors.steps.core.effects import Effect, Failed, SaveAcceptorState
-from actors.steps.core.events import Event, Received
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.stage_assignment import first_assignments
-from actors.steps.core.step_state import FollowedPlan, StepContext, ThisProcess
-from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.dispatcher import Arrange, Dispatcher
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.durability.holding_record import HoldingRecord
-from actors.steps.durability.local_snapshots import LocalSnapshots, PauseSnapshots
 from actors.steps.extension import CoreParts, extensions_of
-from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import AbsentVoters, LeaderElection, Quorum
 from actors.steps.member.acceptor import PaxosAcceptor, ProposalCheck
 from actors.steps.member.copied_vote import CopiedVote
 from actors.steps.member.decision_log import DecisionLog
+from actors.steps.member.decision_transfer import DetailsTransfer, RosterTransfer, is_about_details
 from actors.steps.member.departure import Departure, GoingAway, Handover, Interruption
 from actors.steps.member.glitches import FaultKeeper, Glitches
 from actors.steps.member.joiner_check import JoinerCheck
+from actors.steps.member.leader import Leader
+from actors.steps.member.leader_election import AbsentVoters, LeaderElection, Quorum
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.setting_changes import SettingChanges
 from actors.steps.member.stage_state import StageState
-from actors.steps.member.thin_messages import DetailsTransfer, RosterTransfer, is_about_details
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.recovery.fetcher import StateFetcher
+from actors.steps.recovery.holding_record import HoldingRecord
+from actors.steps.recovery.local_snapshots import LocalSnapshots, PauseSnapshots
+from actors.steps.recovery.lost_stage import AwaitedLabs
+from actors.steps.recovery.provider import StateProvider
+from actors.steps.recovery.view_change import EmptyStages
+from actors.steps.recovery.weight_transfer import WeightFetcher, WeightProvider
+from actors.steps.rounds.kind import RoundKinds
+from actors.steps.rounds.phases import LeaderPhase
 from actors.steps.rounds.replica_round import ReplicaRound
-from actors.steps.rounds.shared.kind import RoundKinds
-from actors.steps.rounds.shared.leader_phase import LeaderPhase
 from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.sender_rules import order_rule
-from actors.steps.state_transfer.fetcher import StateFetcher
-from actors.steps.state_transfer.provider import StateProvider
-from actors.steps.state_transfer.weight_transfer import WeightFetcher, WeightProvider
-from actors.steps.view_change.lost_stage import AwaitedLabs
-from actors.steps.view_change.view_change import EmptyStages
+from actors.steps.shared.effects import Effect, Failed, SaveAcceptorState
+from actors.steps.shared.events import Event, Received
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.stage_assignment import first_assignments
+from actors.steps.shared.step_state import FollowedPlan, StepContext, ThisProcess
+from actors.steps.shared.timers import AdaptiveTimeouts
 
 NO_DECISION = Decision(-1, -1, (), -1)
 """What a process starts with that does not know the run's state: any decision is newer."""

@@ -16,15 +16,15 @@ from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as parts
 from actors.steps.consensus import messages as voting
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.packed_work import PackedWork, is_below
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.step_state import StepContext
-from actors.steps.durability import messages as durability
+from actors.steps.consensus.schema import Message
 from actors.steps.pipeline import messages as pipeline
-from actors.steps.planning.commit_proposal import MAX_TEXT, are_counts, is_packed_work, is_profile
-from actors.steps.schema.message import Message
-from actors.steps.schema.packed_work import PackedWork, is_below
-from actors.steps.state_transfer import messages as transfer
+from actors.steps.recovery import checkpoint_messages as durability
+from actors.steps.recovery import transfer_messages as transfer
+from actors.steps.rounds.commit_proposal import MAX_TEXT, are_counts, is_packed_work, is_profile
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
 from sharding.extensions import Hook
 
 Rule = Callable[[StepContext, str, Any], str]

@@ -25,7 +25,7 @@ from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.shards.group import BuiltStage
 from actors.shards.operations import Answer, Operation
 from actors.shards.shared_vectors import SharedVectors
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity

@@ -18,11 +18,11 @@ from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.steps.checks.messages import CheckResult, Recorded
 from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
-from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.shared import effects
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.testing.home import Home
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine

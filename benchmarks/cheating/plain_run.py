@@ -10,9 +10,9 @@ import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.shard import Arrays, Shard
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
-from actors.steps.planning.commit_proposal import clip_factor
+from actors.steps.rounds.commit_proposal import clip_factor
+from actors.steps.shared import effects, events
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from benchmarks.cheating.checked_run import REPLICAS, STAGES, SourceCode, settings_of
 from sharding.engine.engine import StageEngine
 from sharding.plan.partition import partition

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from actors.steps.core.arrays import rank_ranges
+from actors.steps.shared.arrays import rank_ranges
 from sharding.engine.engine import EngineSpec, StageEngine
 
 RANKS = 2

@@ -10,8 +10,8 @@ from typing import Any
 
 from actors.interface.fault_schedule import CHEATS, Lie
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core.effects import Cheat, Discard
-from actors.steps.core.verdict import difference, is_local, tolerance
+from actors.steps.shared.effects import Cheat, Discard
+from actors.steps.shared.verdict import difference, is_local, tolerance
 from benchmarks.cheating.checked_run import EXACT, STAGES, CheckedRun, Seen, spec_of
 from benchmarks.cheating.plain_run import new_shard, train, validation_loss
 from benchmarks.cheating.split_engine import Ranks, SplitEngine

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from actors.shards.shard_actor import ShardActor
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from benchmarks.devices.activations import encoded, random_activation
 from benchmarks.devices.rank_settings import RankSettings
 from orchestrator.config.loading import load

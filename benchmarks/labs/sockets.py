@@ -22,7 +22,7 @@ from typing import Any
 
 import yaml
 
-from actors.steps.core.shard_jobs import JobKind
+from actors.steps.shared.shard_jobs import JobKind
 from actors.transport.security.identity import Identity, Owner
 from benchmarks.labs.predicted import CASES
 from benchmarks.open.sockets.member import START, Start, Zeros

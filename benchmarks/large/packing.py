@@ -13,7 +13,7 @@ import numpy as np
 
 from actors.interface.counted_tokens import StepSamples, trimmed
 from actors.shards.shard import Shard
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from benchmarks.cheating.checked_run import settings_of
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens

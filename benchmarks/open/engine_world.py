@@ -15,11 +15,11 @@ from actors.run_events.base import RunEvent
 from actors.run_events.flow import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
-from actors.steps.core import effects
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.shared import effects
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.shard_jobs import Purpose
 from benchmarks.cheating.checked_run import COMPUTE_S, MODEL, MakeEngine, SourceCode, settings_of, spec_of
 from orchestrator.testing.home import Home
 from orchestrator.testing.stub_crypto import StubCrypto

@@ -11,7 +11,7 @@ from typing import Any
 
 from actors.interface.fault_schedule import Lie
 from actors.shards.shard import Shard
-from actors.steps.core.effects import Cheat
+from actors.steps.shared.effects import Cheat
 
 _compute = Shard.compute
 

@@ -14,8 +14,8 @@ import numpy as np
 
 from actors.steps.averaging.formats import RoundedFormat
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.core.arrays import Chunk, Float32
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts
+from actors.steps.shared.arrays import Chunk, Float32
 from sharding.codecs.gradient_layout import GradientLayout
 from sharding.zero.heap import keep_heap
 

@@ -18,17 +18,17 @@ from actors.steps.consensus.committed_view import COMMITTEE_SIZE, Voter
 from actors.steps.consensus.decision import Decision, MemberReport, thinned
 from actors.steps.consensus.leader_messages import ReadyToCommit, ReportUpdate, StartAveraging
 from actors.steps.consensus.messages import Accept, Decided, Promise
+from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import Proof
+from actors.steps.consensus.schema import MAX_BYTES, size_of
 from actors.steps.member.self_report import packed_report
+from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone
-from actors.steps.planning.member_reports import MemberReports
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.exact.planner import Planner, RemainingWork
-from actors.steps.rounds.shared.averages import AveragingRounds
-from actors.steps.rounds.shared.cut_orders import cut_averaging, cut_plan
-from actors.steps.schema.message import MAX_BYTES, size_of
-from actors.steps.schema.packed_work import PackedWork
+from actors.steps.rounds.averages import AveragingRounds
+from actors.steps.rounds.cut_orders import cut_averaging, cut_plan
+from actors.steps.rounds.exact_planner import Planner, RemainingWork
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import AveragingConfig
 from tests.worlds.steps.world import step_setup

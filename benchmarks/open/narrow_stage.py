@@ -29,7 +29,7 @@ from actors.shards.storage.state_saver import snapshot_folder
 from actors.shards.storage.stored_rounds import store_round
 from actors.steps.averaging.formats import RoundedFormat
 from actors.steps.averaging.rounding import kernels
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from benchmarks.devices.pretended_gpu import pretend
 from benchmarks.open.host_average import add_up
 from benchmarks.open.predicted import SHIPPED

@@ -11,8 +11,8 @@ from typing import Any
 from actors.interface.spec import step_setup
 from actors.steps.averaging.allreduce import RESUMABLE_SHARE, WINDOW
 from actors.steps.averaging.formats import rounded_bytes
-from actors.steps.core.arrays import chunk_size
-from actors.steps.core.setup import StepSetup
+from actors.steps.shared.arrays import chunk_size
+from actors.steps.shared.setup import StepSetup
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.installation.run_configs import MIXED_CROWD, RUN_CONFIGS

@@ -29,14 +29,14 @@ from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.core import effects, events
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.shard_jobs import COUNTED, JobKind, Purpose
 from actors.steps.open_run.flowing.messages import CodecSums, SumTerm
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.protocol import StepProtocol
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
+from actors.steps.shared import effects, events
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.shard_jobs import COUNTED, JobKind, Purpose
 from actors.transport.links.busy_time import BusyTime, DownloadTime, LineTime
 from benchmarks.open.open_run import OpenRun, ShardSeconds
 from benchmarks.open.round_profile import LAB, RoundProfile, RoundRecorder

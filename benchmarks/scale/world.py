@@ -23,12 +23,12 @@ from actors.messaging.registry import build_registry
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import SUMMED, StepProfile, Traffic
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.core import effects, events
-from actors.steps.core.arrays import KeptGradient
-from actors.steps.core.shard_jobs import ChunkOf, JobKind, TokensOf
+from actors.steps.consensus.schema import Channel
 from actors.steps.protocol import StepProtocol
-from actors.steps.schema.message import Channel
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.shared import effects, events
+from actors.steps.shared.arrays import KeptGradient
+from actors.steps.shared.shard_jobs import ChunkOf, JobKind, TokensOf
 from actors.transport.security.identity import is_signed
 from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality

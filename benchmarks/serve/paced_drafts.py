@@ -17,7 +17,7 @@ from actors.inference.serving.protocol import ServingProtocol
 from actors.inference.serving.requests import Request
 from actors.interface.serve_config import ServeConfig
 from actors.steps.consensus.committed_view import CommittedView, Voter
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from orchestrator.planning.chat_speed import pass_s
 from orchestrator.planning.layouts.forecasts import HANDLING_S
 from orchestrator.planning.machines.known_cards import GEFORCE_SHARE, GPUS

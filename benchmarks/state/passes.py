@@ -28,7 +28,7 @@ from actors.participant.mesh_actor import KEPT_HEAP
 from actors.shards.direct_channel import DirectChannel, listen
 from actors.shards.group import Array, JobResult
 from actors.shards.ray_group import RayShardGroup
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from actors.transport.wire.frame import new_payload, split_payload
 from actors.transport.wire.values import TensorSpec
 from sharding.zero.heap import keep_heap

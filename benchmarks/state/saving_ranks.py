@@ -27,7 +27,7 @@ import torch.distributed.checkpoint as dcp
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.shards.shard import Shard
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from checkpoint.commit import commit
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from orchestrator.testing.home import Home
 from tests.worlds.runtime.world import RuntimeWorld
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core.arrays import digest
+from actors.steps.shared.arrays import digest
 from checkpoint.format.slices import TensorSlice
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.gradient_layout import gradient_layout

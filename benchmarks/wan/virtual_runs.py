@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from actors.interface.overrides import settings_of
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from benchmarks.testbed.virtual_steps import STEPS, virtual_steps
 from benchmarks.wan.sized_engine import SizedEngine
 from benchmarks.wan.wan_run import Round, WanRun, rounds_of

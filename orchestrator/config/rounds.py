@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from actors.steps.core.setup import bounded_length
+from actors.steps.shared.setup import bounded_length
 from orchestrator.config.run_config import RunConfig
 
 

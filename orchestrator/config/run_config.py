@@ -17,7 +17,7 @@ from actors.interface.shard_needs import ACCELERATOR, ShardNeeds
 from actors.interface.site import Site, awaited_founders
 from actors.interface.spec import first_steering
 from actors.limits.config import LimitsConfig
-from actors.steps.core.setup import ConsensusConfig
+from actors.steps.shared.setup import ConsensusConfig
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig, CheckpointSettings
 from orchestrator.config.public import PublicConfig

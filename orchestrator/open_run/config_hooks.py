@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from actors.participant.storage.state_dir import owner_folder
-from actors.steps.core.setup import StepSections
+from actors.steps.shared.setup import StepSections
 from actors.transport.connections.address import split_address
 from checkpoint.format.manifest import Manifest
 from orchestrator.config.extension import ConfigExtension

@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from actors.inference.serving.drafts import MODEL_ACCEPTANCE
-from actors.steps.core.shard_jobs import JobKind
+from actors.steps.shared.shard_jobs import JobKind
 from orchestrator.planning.chat_speed import Drafts, planned_drafts
 from orchestrator.planning.closed_run import differing_settings
 from orchestrator.planning.consortium import is_consortium, labs_outlook

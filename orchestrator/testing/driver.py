@@ -14,8 +14,8 @@ from actors.membership.view import Member
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import CheckpointSkipped, ParticipantAnswers, ParticipantLost
 from actors.run_events.faults import FaultInjected
-from actors.steps.core import effects
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared import effects
+from actors.steps.shared.shard_jobs import Purpose
 from actors.transport.security.identity import Owner
 from checkpoint.format.names import CheckpointId
 from orchestrator.artifacts.trustee.sealed_run import announce, own_trustees

@@ -20,9 +20,9 @@ from actors.participant.extension import ParticipantCrypto
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.shards.supervisor import MakeShards
-from actors.steps.core import effects
-from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects
+from actors.steps.shared.step_state import StepContext
 from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.process_loop import ProcessKilledError, ProcessLoop

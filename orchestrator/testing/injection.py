@@ -8,7 +8,7 @@ from actors.faults.lies import Liar
 from actors.faults.trigger import Trigger, phases_of, step_of
 from actors.interface.fault_schedule import LEADER, Fault, Lie, StepPhase
 from actors.run_events.faults import FaultInjected
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from orchestrator.testing.faults import Place, ScheduledFaults, WorldFault
 from orchestrator.testing.home import Home
 from orchestrator.testing.world import VirtualWorld

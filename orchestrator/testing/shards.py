@@ -19,9 +19,9 @@ from actors.shards.operations import WRITES, Answer, Operation
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.shards.storage.part_saver import checkpoint_state, describe, encode, saved_inventory
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.shared import effects, events
+from actors.steps.shared.shard_jobs import Job, JobKind
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.slices import TensorSlice, part_of
 from checkpoint.storage.store import Store

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from actors.transport.memory.memory_transport import MemoryHub
 from orchestrator.testing.home import DOWN, Condition, Home, SimulatedFaults, start
 from orchestrator.testing.kernel import Kernel

@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 
 import tessera.testing
 from actors.interface.counted_tokens import StepSamples
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared.shard_jobs import Purpose
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.slices import TensorSlice
 from checkpoint.load import load_manifest

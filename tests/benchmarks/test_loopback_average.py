@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.steps.core.arrays import SMALLEST_OFFLOADED
+from actors.steps.shared.arrays import SMALLEST_OFFLOADED
 from benchmarks.averaging import loopback
 
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from actors.steps.core import effects
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared import effects
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from benchmarks.open.sockets import study
 from benchmarks.open.sockets.paced_shards import Pace, PacedShards
 from benchmarks.open.sockets.real_run import RealRun, sites_of, write_starts

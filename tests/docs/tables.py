@@ -16,7 +16,7 @@ LIMITS = {
         "seats of an open stage, with flowing rounds": "actors/steps/consensus/planned_route.py:MOST_STAGE_SEATS",
         "machines in a door's queue": "orchestrator/open_run/admission/door.py:MAX_WAITING",
         "of those, from one address": "orchestrator/open_run/admission/door.py:MAX_PER_SOURCE",
-        "microbatches of a round, times stages": "actors/steps/schema/packed_work.py:MAX_CELLS",
+        "microbatches of a round, times stages": "actors/steps/consensus/packed_work.py:MAX_CELLS",
         "activation of a microbatch": "actors/transport/wire/frame.py:MAX_PAYLOAD bytes",
         "trustees": "checkpoint/format/seal.py:MAX_TRUSTEES",
         "revocations": "actors/membership/revocations.py:MAX_REVOCATIONS",
@@ -38,7 +38,7 @@ LIMITS = {
         "decisions on a member's disk, in a small run": "actors/participant/decision_history.py:MAX_BYTES bytes",
         "decisions in a large run": "actors/steps/consensus/proof.py:MAX_RECENT",
         "records of who computed what": "actors/steps/consensus/details.py:MAX_KEPT",
-        "averages": "actors/steps/state_transfer/provider.py:MAX_AVERAGES",
+        "averages": "actors/steps/recovery/provider.py:MAX_AVERAGES",
     },
     "api": {
         "a request": "orchestrator/inference/gateway/server.py:MAX_BODY bytes",

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from actors.interface.fault_schedule import Lie
-from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig
+from actors.steps.shared import effects
+from actors.steps.shared.setup import ConsensusConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.terminal.mesh_map import render_status

@@ -12,7 +12,7 @@ import pytest
 
 from actors.participant import keeping_driver
 from actors.run_events.participant import StateDropped
-from actors.steps.core.effects import Notify
+from actors.steps.shared.effects import Notify
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.terminal.mesh_map import render_status
 from orchestrator.testing.process_loop import ProcessKilledError

@@ -9,7 +9,7 @@ import pytest
 
 from actors.steps.consensus.committed_view import NO_VOTER, CommittedView
 from actors.steps.consensus.messages import Accept
-from actors.steps.core.effects import Send
+from actors.steps.shared.effects import Send
 from benchmarks import months
 from checkpoint.admissions import Admissions
 from checkpoint.sealing.charter import machine_code

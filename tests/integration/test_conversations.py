@@ -11,7 +11,7 @@ import torch
 
 from actors.interface.counted_tokens import StepSamples
 from actors.shards.shard import Shard
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.reference.training import run_reference

@@ -10,8 +10,8 @@ from actors.interface.fault_schedule import Lie
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import Timing
-from actors.steps.core import effects
 from actors.steps.pipeline.messages import Backward
+from actors.steps.shared import effects
 from benchmarks.cheating.checked_run import SourceCode
 from benchmarks.open.engine_world import OpenEngineWorld, open_spec
 from benchmarks.open.garbage import rounds_until_out

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.verdict import differs, is_local
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.verdict import differs, is_local
 from benchmarks.cheating import checked_run
 from benchmarks.cheating.full_rounds import EightSamples
 from sharding.config import AveragingConfig, CodecConfig

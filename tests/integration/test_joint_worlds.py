@@ -9,9 +9,9 @@ import pytest
 
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.messages import Accepted
-from actors.steps.core import events
-from actors.steps.core.effects import Effect, SaveAcceptorState, Send
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import events
+from actors.steps.shared.effects import Effect, SaveAcceptorState, Send
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.home import Home
 from tests.actors.steps.worlds.repairs import out_of_range

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.steps.view_change import lost_stage as returning_stages
+from actors.steps.recovery import lost_stage as returning_stages
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.formats import approval
 from orchestrator.club.people.governance import Governance

@@ -17,7 +17,7 @@ import pytest
 
 from actors.interface.listen_address import NOWHERE, ListenAddress
 from actors.participant.process import ParticipantProcess
-from actors.steps.core.setup import StepSetup
+from actors.steps.shared.setup import StepSetup
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.identity import Identity, Owner, read_chain
 from actors.transport.security.vouchers import Voucher, renewal_for

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from actors.participant.decision_history import DecisionHistory
-from actors.steps.core.effects import DecisionTaken
+from actors.steps.shared.effects import DecisionTaken
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from tests.integration.sealed_world import Training
 

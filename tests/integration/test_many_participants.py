@@ -34,7 +34,7 @@ def patient(monkeypatch):
     monkeypatch.setitem(MEMBERSHIP_PROFILES, "wan", gossip)
     monkeypatch.setitem(MIN_TIMEOUT_S, "wan", SILENCE_S)
     monkeypatch.setattr("actors.transport.dialer.CONNECT_S", SILENCE_S)
-    monkeypatch.setattr("actors.steps.leadership.leader_election.LEADER_HEARTBEATS", SILENCE_S / 2)
+    monkeypatch.setattr("actors.steps.member.leader_election.LEADER_HEARTBEATS", SILENCE_S / 2)
     monkeypatch.setattr("actors.participant.process.DRIVER_LEASE_S", 1e9)
     monkeypatch.setattr("ray.util.get_node_ip_address", lambda: "127.0.0.1")
 

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from actors.inference.accounting.own_tallies import OwnTallies
-from actors.steps.core import effects
-from actors.steps.durability.messages import CheckpointAnnounced
+from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced
+from actors.steps.shared import effects
 from benchmarks import months
 from tests.effort import by_effort
 from tests.worlds.months.audit import audit

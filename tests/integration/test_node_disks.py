@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from actors.steps.core import effects, events
-from actors.steps.durability.messages import StageComplete
-from actors.steps.state_transfer.messages import ChunkRequest, TransferKind
+from actors.steps.recovery.checkpoint_messages import StageComplete
+from actors.steps.recovery.transfer_messages import ChunkRequest, TransferKind
+from actors.steps.shared import effects, events
 from checkpoint.catalog import newest_good
 from checkpoint.reader import open_checkpoint
 from tests.effort import some_seeds

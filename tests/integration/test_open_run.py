@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 from actors.steps.averaging.messages import PartSize
-from actors.steps.core import effects, verdict
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.open_run.flowing import clipping
 from actors.steps.open_run.flowing.ledger import RoundLedger, trace_of
 from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.open_run.flowing.part_rules import FlowPartRules
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
+from actors.steps.shared import effects, verdict
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from sharding.plan.steering import Change

@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.interface.counted_tokens import plain_ids
-from actors.steps.core.effects import Send
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.shard_jobs import answers_tokens, tokens_sent
 from actors.steps.pipeline.messages import Backward
+from actors.steps.shared.effects import Send
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.shard_jobs import answers_tokens, tokens_sent
 from benchmarks.cheating import checked_run
 from orchestrator.config.loading import load
 from orchestrator.data.best_fit import best_fit

@@ -8,8 +8,8 @@ import pytest
 
 from actors.steps.checks.messages import Accusation
 from actors.steps.consensus.evidence import Evidence, PartFinding
-from actors.steps.core.events import Received
-from actors.steps.core.verdict import convictions_error, pardons_error, signed
+from actors.steps.shared.events import Received
+from actors.steps.shared.verdict import convictions_error, pardons_error, signed
 from orchestrator.cli.pardon import pardon_for
 from orchestrator.config.run_config import ConfigError
 from tests.worlds.months.audit import audit

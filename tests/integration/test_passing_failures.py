@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.steps.core.setup import ConsensusConfig
+from actors.steps.shared.setup import ConsensusConfig
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store

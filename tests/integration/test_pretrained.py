@@ -13,11 +13,11 @@ from safetensors.numpy import load_file, save_file
 
 from actors.shards.stage_weights import StageWeights
 from actors.shards.storage.frozen_weights import WeightChunks
-from actors.steps.core import effects
-from actors.steps.core.arrays import digest
-from actors.steps.state_transfer.fetcher import MAX_AHEAD
-from actors.steps.state_transfer.messages import StateChunk, TransferKind, transfer_kind
-from actors.steps.state_transfer.weight_transfer import WeightProvider
+from actors.steps.recovery.fetcher import MAX_AHEAD
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind, transfer_kind
+from actors.steps.recovery.weight_transfer import WeightProvider
+from actors.steps.shared import effects
+from actors.steps.shared.arrays import digest
 from sharding.plan.partition import whole_stage
 from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.stage_tensors import stage_shapes

@@ -9,8 +9,8 @@ from functools import partial
 import numpy as np
 import pytest
 
-from actors.steps.core import effects
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
+from actors.steps.shared import effects
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.real_engine import real_engine
 from sharding.config import AveragingConfig, CodecConfig

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core import effects
-from actors.steps.planning.member_reports import CountedMicrobatches
+from actors.steps.pipeline.member_reports import CountedMicrobatches
+from actors.steps.shared import effects
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.reference.local_steps import ReplicatedModel

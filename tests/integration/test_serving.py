@@ -8,7 +8,7 @@ import pytest
 
 from actors.inference.serving.requests import Reason, Request
 from actors.interface.serve_config import ServeConfig
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from checkpoint.config import CheckpointConfig
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from tests.integration.serving_world import ServingWorld

@@ -8,7 +8,7 @@ import pytest
 
 from actors.interface import spec as specs
 from actors.run_events.participant import StateDropped
-from actors.steps.core.effects import FetchCheckpoint, LoadSnapshot, Notify
+from actors.steps.shared.effects import FetchCheckpoint, LoadSnapshot, Notify
 from tests.worlds.runtime.club import ClubWorld, club_spec
 from tests.worlds.runtime.numpy_shards import NumpyShardGroup
 from tests.worlds.trace import Trace

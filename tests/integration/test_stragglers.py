@@ -7,9 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from actors.steps.core import effects
-from actors.steps.core.timers import Backoff
-from actors.steps.rounds.exact.planner import Planner
+from actors.steps.rounds.exact_planner import Planner
+from actors.steps.shared import effects
+from actors.steps.shared.timers import Backoff
 from orchestrator.testing.home import Home
 from tests.integration.helpers import assert_trained, committed
 from tests.worlds.runtime.numpy_model import base_spec

@@ -17,7 +17,7 @@ from actors.participant.checkpoints import _clean_up, whole_checkpoints
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.run_events.driver import SettingChanged
 from actors.shards.storage.part_saver import load_checkpoint
-from actors.steps.planning.commit_proposal import clip_factor
+from actors.steps.rounds.commit_proposal import clip_factor
 from actors.transport.connections.messages import SOFTWARE
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity

@@ -15,8 +15,8 @@ from actors.run_events.driver import SettingChanged
 from actors.run_events.resuming import StepsNotSaved
 from actors.shards.shard import Shard
 from actors.shards.storage.state_saver import snapshot_folder
-from actors.steps.core.effects import LoadSnapshot
-from actors.steps.core.events import StateRestored
+from actors.steps.shared.effects import LoadSnapshot
+from actors.steps.shared.events import StateRestored
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from orchestrator.cli.main import main
 from orchestrator.run.checkpoints.resume import resolve_checkpoint

@@ -12,7 +12,7 @@ import pytest
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.shard import Shard
-from actors.steps.core.effects import LoadSnapshot
+from actors.steps.shared.effects import LoadSnapshot
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.sections import Sections
 from tests.releases.labs import STOPPED_AFTER, job_spec, log_in

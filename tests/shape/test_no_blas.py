@@ -42,13 +42,13 @@ def test_a_mesh_actor_calls_blas_only_for_short_rows():
             continue
         if "torch" not in module.imports(top_level=True) and (calls := list(blas_calls(module.tree))):
             found[name] = calls
-    assert found == {"actors.steps.core.arrays": ["np.matmul"]}
+    assert found == {"actors.steps.shared.arrays": ["np.matmul"]}
 
 
 COUNT_WAKE_UPS = """
 import os, threading
 import numpy as np
-from actors.steps.core.arrays import CHUNK, squares_by_rows, sum_of_squares
+from actors.steps.shared.arrays import CHUNK, squares_by_rows, sum_of_squares
 
 def wake_ups():
     '''Wait until all other threads sleep, and return how often they have gone to sleep.'''

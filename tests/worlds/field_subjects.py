@@ -21,15 +21,15 @@ from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.commit_record import StepProfile, StepTimeline, Traffic
 from actors.steps.consensus.decision import MemberReport, UnusableCheckpoint
 from actors.steps.consensus.evidence import PartFinding, SignedAnswer, TwinFinding
+from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import Attempt, FlowState, PlannedRoute, RouteTable
-from actors.steps.durability import messages as durability
+from actors.steps.consensus.schema import Message
 from actors.steps.large_mesh import messages as forwarding
 from actors.steps.open_run.flowing import messages as open_run
 from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.pipeline import messages as pipeline
-from actors.steps.schema.message import Message
-from actors.steps.schema.packed_work import PackedWork
-from actors.steps.state_transfer import messages as transfer
+from actors.steps.recovery import checkpoint_messages as durability
+from actors.steps.recovery import transfer_messages as transfer
 from checkpoint.format.holdings import Holding
 from sharding.plan.pairs import PairTally
 

@@ -6,7 +6,7 @@ import pytest
 
 from actors.messaging.registry import build_registry, message_classes
 from actors.steps.consensus.leader_messages import SpeedChanged
-from actors.steps.core.effects import Send
+from actors.steps.shared.effects import Send
 from tests.worlds.faulty.bugs import Mode, all_bugs
 from tests.worlds.faulty.sender import FaultySender
 from tests.worlds.field_subjects import SUBJECTS, declared_fields

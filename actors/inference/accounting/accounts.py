@@ -21,9 +21,9 @@ from actors.inference.accounting.vocabulary_transfer import VocabularyTransfer
 from actors.inference.serving.requests import RouteEnded
 from actors.interface.tallies import Tally, TallyBook
 from actors.steps.consensus.proof import Signatures
-from actors.steps.core import events
-from actors.steps.core.effects import Send
-from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest
+from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest
+from actors.steps.shared import events
+from actors.steps.shared.effects import Send
 
 log = logging.getLogger("tessera.accounting")
 TICK_S = 1.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.steps.schema.message import digest
+from actors.steps.consensus.schema import digest
 
 PREFIX = "tsk-"
 """Every API key begins with this."""

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from actors.inference.accounting.key_list import KeyList
 from actors.interface.tallies import Tally
-from actors.steps.schema.message import Channel
+from actors.steps.consensus.schema import Channel
 
 
 class AccountingMessage:

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from blake3 import blake3
 
 from actors.inference.accounting.messages import VocabularyOffer, VocabularyWanted
-from actors.steps.core.effects import Send
-from actors.steps.state_transfer.chunk_fetch import PAGE_BYTES, Download, page
-from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, TransferKind
+from actors.steps.recovery.chunk_fetch import PAGE_BYTES, Download, page
+from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, TransferKind
+from actors.steps.shared.effects import Send
 
 PART_BYTES = PAGE_BYTES
 MAX_BYTES = 32 << 20

@@ -10,8 +10,8 @@ from actors.inference.serving.events import Effect, Situation
 from actors.inference.serving.grants import ScoreRules, SpentScores
 from actors.inference.serving.messages import ServingMessage
 from actors.steps.consensus.committed_view import CommittedView
-from actors.steps.core.effects import Send
-from actors.steps.core.shard_jobs import Tensors
+from actors.steps.shared.effects import Send
+from actors.steps.shared.shard_jobs import Tensors
 
 TIMEOUT_TICKS = 40
 """Ticks in the step protocol's shortest timeout. All deadlines are counted in ticks, so a participant that was stalled

@@ -40,8 +40,8 @@ from actors.inference.serving.requests import (
     Update,
 )
 from actors.inference.serving.route_choice import DOUBLING_ROUTES, fastest_route
+from actors.steps.consensus.schema import digest
 from actors.steps.consensus.timeline import step_of
-from actors.steps.schema.message import digest
 from sharding.generation.batch import BLOCK, NO_MATCH, NO_TOKEN
 from sharding.sampling.rule import NOT_FINITE, Score
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from actors.inference.serving.requests import Reason, Request, RouteEnded, ServingState, Update
 from actors.steps.consensus.committed_view import CommittedView
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from sharding.generation.batch import Batch, Computed
 
 

@@ -16,8 +16,8 @@ from enum import StrEnum
 from typing import ClassVar
 
 from actors.inference.serving.requests import Ending, Finish, RouteEnded
+from actors.steps.consensus.schema import ADDED, Channel
 from actors.steps.consensus.timeline import step_of
-from actors.steps.schema.message import ADDED, Channel
 from sharding.sampling.rule import SamplingRule, Score
 
 PIECE = 256

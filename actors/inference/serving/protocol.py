@@ -32,9 +32,9 @@ from actors.inference.serving.messages import (
 )
 from actors.inference.serving.replica import Replica
 from actors.run_events.participant import ClaimRefused
-from actors.steps.core import events
-from actors.steps.core.effects import Notify
-from actors.steps.core.shard_jobs import Tensors
+from actors.steps.shared import events
+from actors.steps.shared.effects import Notify
+from actors.steps.shared.shard_jobs import Tensors
 
 CLOSED = "about a route that is closed"
 

@@ -29,7 +29,7 @@ from actors.inference.serving.messages import (
 )
 from actors.inference.serving.request_check import token_array
 from actors.inference.serving.requests import Ending
-from actors.steps.core.effects import RestartShards
+from actors.steps.shared.effects import RestartShards
 from sharding.generation.batch import Array, Batch, BatchResult, NewSequence
 
 LEASE_TICKS = TIMEOUT_TICKS // 2

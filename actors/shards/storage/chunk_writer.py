@@ -10,8 +10,8 @@ from actors.interface.spec import ParticipantSpec
 from actors.run_events.base import RunEvent
 from actors.run_events.parameters import StateNotStored
 from actors.shards.storage.state_saver import fetched_state, states_folder
-from actors.steps.core import events
-from actors.steps.core.effects import StoreChunk
+from actors.steps.shared import events
+from actors.steps.shared.effects import StoreChunk
 from checkpoint.format.slices import TensorSlice
 from checkpoint.states.shared_state import ReceivedState
 

@@ -11,10 +11,10 @@ import numpy as np
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.storage.state_saver import states_folder
-from actors.steps.core.arrays import Float32, average_digest, digest
-from actors.steps.core.effects import KeepWeights, StoreWeights
-from actors.steps.state_transfer.chunk_fetch import weights_chunking
-from actors.steps.state_transfer.messages import WeightsOffer
+from actors.steps.recovery.chunk_fetch import weights_chunking
+from actors.steps.recovery.transfer_messages import WeightsOffer
+from actors.steps.shared.arrays import Float32, average_digest, digest
+from actors.steps.shared.effects import KeepWeights, StoreWeights
 from checkpoint.states.large_files import delete_large_file
 from sharding.pretrained.files import SINGLE
 from sharding.pretrained.stage_tensors import StageBytes, file_header, quantized_type, stage_shapes

@@ -17,8 +17,8 @@ from actors.shards.storage.live_tensors import LiveTensors
 from actors.shards.storage.rank_exchange import open_exchange
 from actors.shards.storage.shared_reads import SharedReads
 from actors.shards.storage.stored_rounds import apply_stored_round
-from actors.steps.core.effects import ExportState, SaveSnapshot
-from actors.steps.state_transfer.chunk_fetch import state_chunk_size
+from actors.steps.recovery.chunk_fetch import state_chunk_size
+from actors.steps.shared.effects import ExportState, SaveSnapshot
 from checkpoint.format.errors import DivergedError
 from checkpoint.format.slices import TensorSlice
 from checkpoint.format.tensor_entry import all_finite

@@ -7,8 +7,8 @@ from typing import Any
 
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.steps.averaging.formats import decoded, format_of_step
-from actors.steps.core.arrays import rank_ranges
-from actors.steps.core.effects import SaveSnapshot
+from actors.steps.shared.arrays import rank_ranges
+from actors.steps.shared.effects import SaveSnapshot
 from checkpoint.states.round_file import RoundTerms, StoredRound, write_round
 from checkpoint.states.snapshot_folder import SnapshotFolder
 

@@ -35,8 +35,8 @@ from actors.steps.averaging.formats import AverageFormat, ExactFormat, RoundedFo
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.evidence import SignedSum
-from actors.steps.core.arrays import Chunk, Float32, average_digest, digest
-from actors.steps.core.policies import ReduceTree
+from actors.steps.shared.arrays import Chunk, Float32, average_digest, digest
+from actors.steps.shared.policies import ReduceTree
 
 T = TypeVar("T")
 

@@ -23,8 +23,8 @@ from actors.steps.averaging.rounding import (
     is_surely_finite,
     pays_to_compile,
 )
-from actors.steps.core.arrays import CHUNK, Chunk, Float32, chunk_size, largest_chunk, sum_of_squares
-from actors.steps.core.setup import StepSetup
+from actors.steps.shared.arrays import CHUNK, Chunk, Float32, chunk_size, largest_chunk, sum_of_squares
+from actors.steps.shared.setup import StepSetup
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import GradientLayout
 

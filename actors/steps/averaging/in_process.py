@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import average_format
-from actors.steps.core.arrays import Float32
+from actors.steps.shared.arrays import Float32
 from sharding.codecs.gradient_layout import GradientLayout
 
 

@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import ClassVar
 
 from actors.steps.consensus.evidence import SignedSum
-from actors.steps.schema.message import ADDED, Channel, StepMessage
+from actors.steps.consensus.schema import ADDED, Channel, StepMessage
 
 
 class AllReducePhase(StrEnum):

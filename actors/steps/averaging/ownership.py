@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Sequence
 from functools import lru_cache
 
-from actors.steps.core.policies import ReduceTree
+from actors.steps.shared.policies import ReduceTree
 
 MAX_WEIGHT = 16
 """The weight of the replica that owns most. A replica's share is its weight over the sum of the weights."""

@@ -18,7 +18,7 @@ from dataclasses import replace
 from actors.run_events.checks import PartRefused
 from actors.steps.averaging.messages import PartSize
 from actors.steps.consensus.proof import Work
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.step_state import StepContext
 
 # A part may be as large as all others together: but always this many times the largest, and never more than that.
 # Honest parts of a few microbatches are twice the largest in one step of twenty, and each refusal costs a step.

@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from actors.steps.core.arrays import Float32, sum_of_squares
+from actors.steps.shared.arrays import Float32, sum_of_squares
 from sharding.codecs.coefficients.normal_levels import normal_levels
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.plan.memory import COMPILED_FROM

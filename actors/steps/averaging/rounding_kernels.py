@@ -22,7 +22,7 @@ from numba import extending, types
 from numba.core import cgutils
 
 from actors.steps.averaging import rounding_kernels as lanes
-from actors.steps.core.arrays import Float32
+from actors.steps.shared.arrays import Float32
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.compiled_loops import compiled
 

@@ -10,12 +10,12 @@ from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.messages import Accusation, InputsDisputed, PartAccusation
 from actors.steps.consensus.evidence import Evidence, Pardon, PartFinding
 from actors.steps.consensus.membership_messages import GrantPardon
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import accusers_needed, grounds, is_signed, is_valid, proves, signed
-from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection
+from actors.steps.member.leader import Leader
+from actors.steps.member.leader_election import LeaderElection
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import accusers_needed, grounds, is_signed, is_valid, proves, signed
 
 
 class Convictions(Part):

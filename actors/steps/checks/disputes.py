@@ -6,12 +6,12 @@ from dataclasses import replace
 
 from actors.run_events.checks import PartDisputed, RoundDisputed, WorkDisputed
 from actors.steps.checks.messages import Dispute
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.founders import is_contributor
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import accusers_needed
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.founders import is_contributor
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import accusers_needed
 
 REMINDER_STEPS = 100
 """A dispute about one member is told once in this many steps."""

@@ -14,10 +14,10 @@ from actors.steps.checks.messages import (
     RecordRequest,
 )
 from actors.steps.consensus.membership_messages import GrantPardon
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import is_signed
-from actors.steps.schema.message import Message
+from actors.steps.consensus.schema import Message
 from actors.steps.sender_rules import Rule
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import is_signed
 
 SEED_BYTES = 16
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.schema.message import ADDED, Channel, Message, StepMessage
+from actors.steps.consensus.schema import ADDED, Channel, Message, StepMessage
 
 
 @dataclass(frozen=True)

@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 from actors.steps.checks.messages import CheckOrder, Recorded, RecordMissing, RecordRequest
 from actors.steps.consensus.evidence import SignedAnswer
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
-from actors.steps.core.arrays import tensors_digest
-from actors.steps.core.effects import ReadTokens
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import is_signed, signed
 from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.shared.arrays import tensors_digest
+from actors.steps.shared.effects import ReadTokens
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.shard_jobs import Payload, Purpose, Tensors, TokensOf
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import is_signed, signed
 
 # Of the microbatches that are done here. With fewer, more checks find nothing to compare; more take memory.
 MAX_RECORDS = 256

@@ -11,10 +11,10 @@ from actors.steps.checks.records import Records
 from actors.steps.checks.twin import Twin
 from actors.steps.checks.witness import Witness
 from actors.steps.consensus.evidence import Evidence, Pardon
-from actors.steps.core.part import Part
-from actors.steps.core.policies import CheckFindings
-from actors.steps.core.step_state import StepContext
 from actors.steps.extension import CoreParts, Extension
+from actors.steps.shared.part import Part
+from actors.steps.shared.policies import CheckFindings
+from actors.steps.shared.step_state import StepContext
 
 
 def extend(context: StepContext) -> Extension | None:

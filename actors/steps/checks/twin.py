@@ -10,16 +10,16 @@ from itertools import count
 from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult, Recorded, RecordMissing, RecordRequest
 from actors.steps.checks.records import copied
 from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
-from actors.steps.core.arrays import tensors_digest
-from actors.steps.core.effects import ReadTokens, Recompute
-from actors.steps.core.events import Recomputed
-from actors.steps.core.founders import HOLDER_TIMEOUTS, is_kept_free
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import differs, distance, is_signed, signed
-from actors.steps.schema.message import digest
+from actors.steps.consensus.schema import digest
+from actors.steps.shared.arrays import tensors_digest
+from actors.steps.shared.effects import ReadTokens, Recompute
+from actors.steps.shared.events import Recomputed
+from actors.steps.shared.founders import HOLDER_TIMEOUTS, is_kept_free
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_event, on_message, on_timer
+from actors.steps.shared.shard_jobs import Payload, Purpose, Tensors, TokensOf
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import differs, distance, is_signed, signed
 
 # Checks of one witness at a time, and bytes of the tensors of all. Further ones are declined.
 MAX_OPEN = 16

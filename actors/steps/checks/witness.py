@@ -23,13 +23,17 @@ from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult
 from actors.steps.checks.records import Record, Records
 from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
-from actors.steps.core.events import Computed
-from actors.steps.core.founders import HOLDER_TIMEOUTS, holders_of, is_kept_free
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.shard_jobs import JobKind, Payload, Purpose, Tensors
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import (
+from actors.steps.consensus.schema import digest
+from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.rounds.kind import RoundKinds
+from actors.steps.rounds.work import PassWatch
+from actors.steps.shared.events import Computed
+from actors.steps.shared.founders import HOLDER_TIMEOUTS, holders_of, is_kept_free
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.shard_jobs import JobKind, Payload, Purpose, Tensors
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import (
     accusers_needed,
     difference,
     differs,
@@ -39,10 +43,6 @@ from actors.steps.core.verdict import (
     proves,
     signed,
 )
-from actors.steps.pipeline.messages import Backward, Forward
-from actors.steps.rounds.shared.kind import RoundKinds
-from actors.steps.rounds.shared.work import PassWatch
-from actors.steps.schema.message import digest
 
 # Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for this many steps.
 WATCHED_SHARE = 0.25

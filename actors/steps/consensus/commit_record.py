@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from actors.steps.schema.message import ADDED
-from actors.steps.schema.packed_work import PackedWork, from_bitmap
+from actors.steps.consensus.packed_work import PackedWork, from_bitmap
+from actors.steps.consensus.schema import ADDED
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 # What a record says about a flowing round so that one process can compute it again.

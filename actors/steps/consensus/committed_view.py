@@ -12,7 +12,7 @@ from functools import cached_property
 from itertools import chain, islice, zip_longest
 from operator import attrgetter
 
-from actors.steps.schema.message import ADDED, canonical, canonical_tuple, digest_of
+from actors.steps.consensus.schema import ADDED, canonical, canonical_tuple, digest_of
 
 # Among more members, a leader stays for this many slots, because it has to connect to all of them first. With more
 # slots, a slow leader costs more steps in a row.

@@ -16,11 +16,11 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.contributors import contributors_of
 from actors.steps.consensus.details import Details, DetailsReader, summary
 from actors.steps.consensus.evidence import Evidence, Pardon
+from actors.steps.consensus.packed_work import PackedWork, from_marks, to_marks
 from actors.steps.consensus.planned_route import Attempt, PlanNumber, RouteTable
 from actors.steps.consensus.roster import Roster, RosterChange, RosterError
+from actors.steps.consensus.schema import ADDED, digest, size_of
 from actors.steps.consensus.timeline import plausible_rollbacks
-from actors.steps.schema.message import ADDED, digest, size_of
-from actors.steps.schema.packed_work import PackedWork, from_marks, to_marks
 from checkpoint.format.best_step import BestStep
 from checkpoint.format.holdings import Holding, Holdings
 from sharding.plan.steering import Change

@@ -10,7 +10,7 @@ import msgpack
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.roster import UNREADABLE
-from actors.steps.schema.message import MAX_BYTES, digest
+from actors.steps.consensus.schema import MAX_BYTES, digest
 from actors.transport.wire.fields import Budget, converter_for
 from actors.unpacking import unpack_untrusted
 

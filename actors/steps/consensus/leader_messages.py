@@ -8,9 +8,9 @@ from functools import cached_property
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.evidence import SignedSum
+from actors.steps.consensus.packed_work import PackedWork, from_bitmap
 from actors.steps.consensus.planned_route import Attempt, FlowAverage, PlanNumber, RouteTable, SlowLink
-from actors.steps.schema.message import ADDED, Message, SlotMessage
-from actors.steps.schema.packed_work import PackedWork, from_bitmap
+from actors.steps.consensus.schema import ADDED, Message, SlotMessage
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.evidence import Pardon
-from actors.steps.schema.message import AskingMessage, Message, SlotMessage
+from actors.steps.consensus.schema import AskingMessage, Message, SlotMessage
 
 # What the run's owner signs to change settings while the run trains.
 

@@ -10,7 +10,7 @@ from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.decision import Decision, MemberReport, SignedProposal
 from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.proof import DecisionProofs, Proof, ProvenDecision, leading
-from actors.steps.schema.message import ADDED, Message, SlotMessage
+from actors.steps.consensus.schema import ADDED, Message, SlotMessage
 
 
 @dataclass(frozen=True)

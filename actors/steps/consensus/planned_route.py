@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from actors.steps.consensus.committed_view import Route
-from actors.steps.schema.message import ADDED
+from actors.steps.consensus.schema import ADDED
 
 # What the leader's orders say in a flowing round, beyond what they say in any round.
 

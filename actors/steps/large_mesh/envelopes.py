@@ -11,10 +11,10 @@ from functools import cache
 import msgpack
 
 from actors.steps.consensus.proof import Signatures
-from actors.steps.core.step_state import StepContext
+from actors.steps.consensus.schema import Channel, Message
 from actors.steps.large_mesh.messages import Relayed, Serial, Spread
 from actors.steps.large_mesh.tree import EVERY_TAG, tag_of
-from actors.steps.schema.message import Channel, Message
+from actors.steps.shared.step_state import StepContext
 from actors.transport.wire.schema import MessageRegistry
 
 WINDOW = 256

@@ -15,13 +15,13 @@ from typing import TypeVar
 
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.consensus.proof import Signatures
-from actors.steps.core.effects import EVERYONE, Effect, Send
-from actors.steps.core.step_state import StepContext
+from actors.steps.consensus.schema import Channel, Message
 from actors.steps.large_mesh.envelopes import Envelopes, SignedItems, registry_of
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
 from actors.steps.large_mesh.paths import DIRECT, Paths
 from actors.steps.large_mesh.tree import MAX_LEVELS, Tree, tag_of
-from actors.steps.schema.message import Channel, Message
+from actors.steps.shared.effects import EVERYONE, Effect, Send
+from actors.steps.shared.step_state import StepContext
 from actors.transport.wire.errors import WireError
 
 T = TypeVar("T")

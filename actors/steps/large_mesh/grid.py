@@ -20,7 +20,7 @@ from operator import mul
 
 from actors.steps.averaging.ownership import MAX_WEIGHT, WORTHWHILE, sent_vectors
 from actors.steps.consensus.planned_route import MOST_FLOWING_PARTS
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.step_state import StepContext
 
 LINK_SHARE = 3 / 8
 """The fraction of a participant's links, for averaging. The others are for microbatches, orders and gossip."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from actors.steps.consensus.schema import Message
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
-from actors.steps.schema.message import Message
 from actors.steps.sender_rules import Rule
 
 RULES: dict[type[Message], Rule | None] = {Relayed: None, Spread: None, Arrived: None}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.steps.schema.message import Message
+from actors.steps.consensus.schema import Message
 
 Serial = tuple[int, int, int]
 """Generation and restart count of a process, and the number of an envelope among those that it has made."""

@@ -11,11 +11,11 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from actors.steps.core.effects import Send
-from actors.steps.core.step_state import StepContext
 from actors.steps.large_mesh.envelopes import Envelopes
 from actors.steps.large_mesh.messages import Relayed, Serial
 from actors.steps.large_mesh.tree import Tree, tag_of
+from actors.steps.shared.effects import Send
+from actors.steps.shared.step_state import StepContext
 
 OVERDUE_HEARTBEATS = 3
 """A path has failed if nothing comes back for this long. A leader confirms envelopes within two."""

@@ -6,17 +6,17 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from actors.steps.consensus.proof import Signatures
-from actors.steps.core.effects import EVERYONE, Effect, Send
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.policies import MeshPolicy
-from actors.steps.core.route_choice import RouteChoice
-from actors.steps.core.step_state import StepContext
 from actors.steps.extension import CoreParts, Extension
 from actors.steps.large_mesh import grid
 from actors.steps.large_mesh.forwarder import Forwarder
 from actors.steps.large_mesh.lanes import LaneChoice
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
 from actors.steps.sender_rules import all_rules
+from actors.steps.shared.effects import EVERYONE, Effect, Send
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.policies import MeshPolicy
+from actors.steps.shared.route_choice import RouteChoice
+from actors.steps.shared.step_state import StepContext
 
 
 def extend(context: StepContext) -> Extension:

@@ -1,1 +1,1 @@
-"""A member's part in a step: following the leader, holding its stage's state, reporting, leaving."""
+"""The roles of a member in a slot: it leads or follows, votes, takes decisions, and in the end leaves."""

@@ -15,9 +15,15 @@ from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, En
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import ProvenDecision, Vote
 from actors.steps.consensus.timeline import rollback_error
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.stage_assignment import (
+from actors.steps.member.leader_election import LeaderElection
+from actors.steps.member.self_report import SelfReport
+from actors.steps.recovery.admission_queue import AdmissionQueue
+from actors.steps.rounds.commit_proposal import is_record, is_round, step_clip_factor
+from actors.steps.rounds.signed_averages import averages_error
+from actors.steps.shared.checkpoint_rules import best_error, manifests_error
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.stage_assignment import (
     assignments_error,
     certificates_error,
     certified_ticket,
@@ -25,16 +31,10 @@ from actors.steps.core.stage_assignment import (
     may_hold,
     tickets_error,
 )
-from actors.steps.core.steering_rules import changes_error
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import best_error, manifests_error
-from actors.steps.core.verdict import convictions_error, newest, pardons_error, removals_error, see
-from actors.steps.core.voter_choice import new_member, voters_error
-from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.member.self_report import SelfReport
-from actors.steps.planning.commit_proposal import is_record, is_round, step_clip_factor
-from actors.steps.planning.signed_averages import averages_error
-from actors.steps.view_change.admission_queue import AdmissionQueue
+from actors.steps.shared.steering_rules import changes_error
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import convictions_error, newest, pardons_error, removals_error, see
+from actors.steps.shared.voter_choice import new_member, voters_error
 from checkpoint.format.holdings import Holdings
 
 

@@ -21,12 +21,12 @@ from dataclasses import replace
 from actors.run_events.storage import VoteResumed
 from actors.steps.consensus.leader_messages import ReportUpdate
 from actors.steps.consensus.messages import DecisionRequest
-from actors.steps.core.events import MachinesExpelled
-from actors.steps.core.part import Part, on_event, on_timer
-from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection, Quorum
+from actors.steps.member.leader import Leader
+from actors.steps.member.leader_election import LeaderElection, Quorum
 from actors.steps.member.self_report import SelfReport
+from actors.steps.shared.events import MachinesExpelled
+from actors.steps.shared.part import Part, on_event, on_timer
+from actors.steps.shared.step_state import StepContext
 
 TURN_HEARTBEATS = 4
 """The time between the turns of two copies. With less, both take their seats before they have heard of each other."""

@@ -15,15 +15,15 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted, Decided, DecisionRequest
 from actors.steps.consensus.proof import ProvenDecision
-from actors.steps.core.effects import Committed, DecisionTaken, Finished, ServeStage
-from actors.steps.core.founders import is_contributor
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store
-from actors.steps.leadership.leader import Leader
 from actors.steps.member.departure import Departure
-from actors.steps.planning.commit_proposal import with_own_part
+from actors.steps.member.leader import Leader
+from actors.steps.rounds.commit_proposal import with_own_part
+from actors.steps.shared.checkpoint_rules import has_store
+from actors.steps.shared.effects import Committed, DecisionTaken, Finished, ServeStage
+from actors.steps.shared.founders import is_contributor
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.step_state import StepContext
 
 
 class DecisionLog(Part):

@@ -9,17 +9,17 @@ from actors.run_events.run_end import RunHandedOver
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import Abort, LeaveRequest
 from actors.steps.consensus.messages import DecisionRequest
-from actors.steps.core.effects import Departed
-from actors.steps.core.events import Interrupted, LeaveRequested
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import is_guest
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.durability.local_snapshots import PauseSnapshots
-from actors.steps.durability.messages import HandingOver
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.shard_queue import ShardQueue
+from actors.steps.recovery.checkpoint_messages import HandingOver
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.recovery.local_snapshots import PauseSnapshots
+from actors.steps.shared.checkpoint_rules import is_guest
+from actors.steps.shared.effects import Departed
+from actors.steps.shared.events import Interrupted, LeaveRequested
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_event, on_message, on_timer
+from actors.steps.shared.step_state import StepContext
 
 GOODBYE_HEARTBEATS = 4
 """Heartbeats that a leaving participant waits for the last members, once one of them knows that it leaves."""

@@ -13,16 +13,16 @@ from itertools import count
 from actors.run_events.flow import WorkResumed
 from actors.run_events.planning import InputRefused, MemberGlitched, MemberSuspended
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.core.fault_record import MAX_STRIKES, Fault
-from actors.steps.core.founders import founders_among, is_contributor
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.leader import Leader
+from actors.steps.member.leader import Leader
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.messages import Glitched, NotFiniteReceived
 from actors.steps.rounds.replica_round import ReplicaRound
+from actors.steps.shared.faults import MAX_STRIKES, Fault
+from actors.steps.shared.founders import founders_among, is_contributor
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
 
 MAX_TRIES = 30
 """The strikes in one round after which a member is given up that the round keeps needing, as for its corpus."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.membership_messages import AdmissionRequest, StateAttestation
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.parameter_hashes import has_hash_for_joiner
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection
-from actors.steps.state_transfer.messages import StateMismatch
+from actors.steps.member.leader import Leader
+from actors.steps.member.leader_election import LeaderElection
+from actors.steps.recovery.transfer_messages import StateMismatch
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.parameter_hashes import has_hash_for_joiner
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.step_state import StepContext
 
 
 class JoinerCheck(Part):

@@ -18,21 +18,21 @@ from actors.steps.consensus.leader_messages import (
     StartAveraging,
 )
 from actors.steps.consensus.messages import BallotRejected
+from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.room import COUNTED
-from actors.steps.core.events import GradientExported, OffloadDone, Resumed
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_event, on_message
-from actors.steps.core.shard_jobs import Tensors
-from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.leader_election import LeaderElection
+from actors.steps.member.leader_election import LeaderElection
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
-from actors.steps.planning.signed_averages import sign_average, statement_of
+from actors.steps.rounds.cut_orders import routes_of, with_group, workers_of
+from actors.steps.rounds.part_rules import CompletedAverage
 from actors.steps.rounds.replica_round import ReplicaRound
-from actors.steps.rounds.shared.cut_orders import routes_of, with_group, workers_of
-from actors.steps.rounds.shared.part_rules import CompletedAverage
+from actors.steps.rounds.signed_averages import sign_average, statement_of
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.schema.packed_work import PackedWork
+from actors.steps.shared.events import GradientExported, OffloadDone, Resumed
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_event, on_message
+from actors.steps.shared.shard_jobs import Tensors
+from actors.steps.shared.step_state import StepContext
 
 Order = Plan | StartAveraging | Heartbeat
 

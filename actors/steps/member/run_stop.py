@@ -17,14 +17,14 @@ from dataclasses import replace
 from actors.run_events.checkpoints import CheckpointNotWritten
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.messages import DecisionRequest
-from actors.steps.core.events import SaveAndStop
-from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store, is_guest, others_have_store
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.durability.last_save import last_save_s
-from actors.steps.durability.messages import Halted, Stopping
-from actors.steps.leadership.leader import Leader
+from actors.steps.member.leader import Leader
+from actors.steps.recovery.checkpoint_messages import Halted, Stopping
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.recovery.deadlines import last_save_s
+from actors.steps.shared.checkpoint_rules import has_store, is_guest, others_have_store
+from actors.steps.shared.events import SaveAndStop
+from actors.steps.shared.part import Part, on_event, on_message, on_timer
+from actors.steps.shared.step_state import StepContext
 
 SPEAKERS_GROWTH = 16
 MISSING_HEARTBEATS = 3

@@ -11,16 +11,16 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import ReportUpdate
 from actors.steps.consensus.membership_messages import AdmissionRequest, RequestDenied, StageRequest
 from actors.steps.consensus.messages import DecisionRequest
+from actors.steps.consensus.packed_work import PackedWork
 from actors.steps.consensus.planned_route import Attempt
 from actors.steps.consensus.room import COUNTED
-from actors.steps.core.effects import Departed
-from actors.steps.core.founders import holders_of, is_contributor
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store, is_guest, writers
-from actors.steps.durability.messages import StoreAccess
+from actors.steps.recovery.checkpoint_messages import StoreAccess
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.schema.packed_work import PackedWork
+from actors.steps.shared.checkpoint_rules import has_store, is_guest, writers
+from actors.steps.shared.effects import Departed
+from actors.steps.shared.founders import holders_of, is_contributor
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.step_state import StepContext
 
 MOST_TOLD = 16
 """Unusable checkpoints that a report lists."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from actors.run_events.steering import SettingsSteered
 from actors.steps.consensus.membership_messages import ChangeSettings
-from actors.steps.core.effects import Steer
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.steering_rules import is_valid, remember
-from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.leader import Leader
+from actors.steps.member.leader import Leader
+from actors.steps.shared.effects import Steer
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.steering_rules import is_valid, remember
+from actors.steps.shared.step_state import StepContext
 from sharding.plan.steering import GO_BACK, described
 
 

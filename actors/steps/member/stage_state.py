@@ -5,18 +5,18 @@ from __future__ import annotations
 from actors.run_events.participant import CorpusMissing, CorpusReadable, CorpusUnreadable, ShardsSlow, StateDropped
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import Returns, timeline_of
-from actors.steps.core import effects, events
-from actors.steps.core.founders import HOLDER_TIMEOUTS, is_trusted_source
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.parameter_hashes import note_hash, request_hash, request_missing_hash
-from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.step_state import PendingUpdate, StepContext
 from actors.steps.member.self_report import SelfReport
+from actors.steps.recovery.fetcher import StateFetcher
+from actors.steps.recovery.provider import StateProvider
+from actors.steps.recovery.transfer_messages import StateMismatch
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.state_transfer.fetcher import StateFetcher
-from actors.steps.state_transfer.messages import StateMismatch
-from actors.steps.state_transfer.provider import StateProvider
+from actors.steps.shared import effects, events
+from actors.steps.shared.founders import HOLDER_TIMEOUTS, is_trusted_source
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.parameter_hashes import note_hash, request_hash, request_missing_hash
+from actors.steps.shared.part import Part, on_event, on_message, on_timer
+from actors.steps.shared.step_state import PendingUpdate, StepContext
 
 
 class StageState(Part):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from actors.steps.core.founders import is_contributor
-from actors.steps.core.step_state import StepContext
+from actors.steps.consensus.schema import Message
 from actors.steps.open_run.flowing import messages
 from actors.steps.open_run.trust.messages import LeftOut
-from actors.steps.schema.message import Message
 from actors.steps.sender_rules import Rule, indices_error
+from actors.steps.shared.founders import is_contributor
+from actors.steps.shared.step_state import StepContext
 
 
 def _from_founder(context: StepContext, sender: str, message: object) -> str:

@@ -10,10 +10,6 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.step_state import MAX_REASON, StepContext
 from actors.steps.extension import Extension
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.trust import judge, speeds, validations
@@ -22,6 +18,10 @@ from actors.steps.open_run.trust import reports as losses
 from actors.steps.open_run.trust.judge import Reachability
 from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.open_run.trust.state import OpenRunState
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.step_state import MAX_REASON, StepContext
 
 MAX_DETAIL = 100
 """Characters of a broken sender rule that a member's owner is told."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from actors.steps.core.step_state import StepContext
 from actors.steps.extension import Extension
+from actors.steps.shared.step_state import StepContext
 
 
 def extend(context: StepContext) -> Extension | None:

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from actors.steps.consensus.evidence import SignedAnswer
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.schema.message import ADDED, Channel, StepMessage
+from actors.steps.consensus.schema import ADDED, Channel, StepMessage
+from actors.steps.shared.shard_jobs import Purpose
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 

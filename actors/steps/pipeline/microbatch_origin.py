@@ -7,14 +7,14 @@ from itertools import islice
 
 from actors.run_events.planning import MicrobatchOverdue
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.effects import ReadTokens
-from actors.steps.core.events import TokensRead
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.shard_jobs import Purpose, TokensOf
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.timers import Backoff
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, MicrobatchLate, PipelineDone
+from actors.steps.shared.effects import ReadTokens
+from actors.steps.shared.events import TokensRead
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_event, on_message, on_timer
+from actors.steps.shared.shard_jobs import Purpose, TokensOf
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.timers import Backoff
 
 Key = tuple[Purpose, int]
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from actors.steps.core.shard_jobs import JobKind
+from actors.steps.shared.shard_jobs import JobKind
 from sharding.train_config import ScheduleName, TrainConfig
 
 NO_LIMIT: Final = 1 << 30

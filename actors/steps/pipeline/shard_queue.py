@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable
 from itertools import count
 
-from actors.steps.core.effects import Compute, InnerStep
-from actors.steps.core.shard_jobs import Job, JobKind, Payload, Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.schedules import MAX_RUNNING, SCHEDULES
+from actors.steps.shared.effects import Compute, InnerStep
+from actors.steps.shared.shard_jobs import Job, JobKind, Payload, Purpose
+from actors.steps.shared.step_state import StepContext
 
 
 class ShardQueue:

@@ -17,7 +17,9 @@ from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.evidence import MAX_SIGNED_CHUNKS, SignedSum
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.consensus.planned_route import Attempt
-from actors.steps.core.arrays import (
+from actors.steps.rounds.kind import RoundKinds
+from actors.steps.rounds.part_rules import CompletedAverage
+from actors.steps.shared.arrays import (
     MAX_AVERAGES,
     Chunk,
     Float32,
@@ -26,15 +28,13 @@ from actors.steps.core.arrays import (
     largest_chunk,
     same_squares,
 )
-from actors.steps.core.arrays import digest as digest_of
-from actors.steps.core.effects import ExportGradient, GiveWay, PartRounding
-from actors.steps.core.events import Resumed
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_timer
-from actors.steps.core.stage_assignment import may_hold
-from actors.steps.core.step_state import StepContext
-from actors.steps.rounds.shared.kind import RoundKinds
-from actors.steps.rounds.shared.part_rules import CompletedAverage
+from actors.steps.shared.arrays import digest as digest_of
+from actors.steps.shared.effects import ExportGradient, GiveWay, PartRounding
+from actors.steps.shared.events import Resumed
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_timer
+from actors.steps.shared.stage_assignment import may_hold
+from actors.steps.shared.step_state import StepContext
 
 MAX_EARLY = MAX_WINDOW
 """Slices that are kept of rounds that have not begun here."""

@@ -18,11 +18,16 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import SpeedChanged, StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.proof import Work, seen_work
-from actors.steps.core.effects import Discard
-from actors.steps.core.events import Computed
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.shard_jobs import (
+from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
+from actors.steps.pipeline.schedules import SCHEDULES
+from actors.steps.pipeline.shard_queue import ShardQueue
+from actors.steps.rounds.kind import RoundKinds
+from actors.steps.rounds.work import PassWatch, RoundWork
+from actors.steps.shared.effects import Discard
+from actors.steps.shared.events import Computed
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_event, on_message, on_timer
+from actors.steps.shared.shard_jobs import (
     COUNTED,
     JobKind,
     NotFinite,
@@ -32,13 +37,8 @@ from actors.steps.core.shard_jobs import (
     answers_tokens,
     tokens_sent,
 )
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.timers import Backoff
-from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
-from actors.steps.pipeline.schedules import SCHEDULES
-from actors.steps.pipeline.shard_queue import ShardQueue
-from actors.steps.rounds.shared.kind import RoundKinds
-from actors.steps.rounds.shared.work import PassWatch, RoundWork
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.timers import Backoff
 from sharding.plan.pairs import NO_TALLY
 
 Key = tuple[Purpose, int]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from actors.steps.consensus.schema import Message
 from actors.steps.pipeline.messages import Forward
-from actors.steps.schema.message import Message
 from benchmarks.open.faulty.worlds import WatchedWorld, three_stages, two_stages, without_flowing
 
 RESTART_S = 3.0

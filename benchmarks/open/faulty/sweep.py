@@ -26,8 +26,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from actors.faults.lies import Liar
-from actors.steps.core.effects import Effect, Send
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.effects import Effect, Send
+from actors.steps.shared.step_state import StepContext
 from benchmarks.open.faulty.outcome import Outcome, Verdict
 from benchmarks.open.faulty.scenes import EXACT_INVENTED, FAMILIES, SCENES, Scene
 from benchmarks.open.faulty.trial import FREE_ROUNDS, JUDGED_ROUNDS, Trial

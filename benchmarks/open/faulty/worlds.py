@@ -14,13 +14,13 @@ from actors.steps.averaging.messages import GradientSlice
 from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, Traffic
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.core import effects, events
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.consensus.schema import Channel
 from actors.steps.open_run.flowing.messages import CodecSums, SumTerm
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.protocol import StepProtocol
-from actors.steps.schema.message import Channel
+from actors.steps.shared import effects, events
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.shard_jobs import Purpose
 from benchmarks.open.faulty.outcome import AMOUNTS, TIMES
 from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import OpenRunWorld

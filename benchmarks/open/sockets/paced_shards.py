@@ -14,10 +14,10 @@ from actors.interface.spec import ParticipantSpec
 from actors.shards.group import Array, BuiltStage, JobResult, ShardTimes
 from actors.shards.operations import Answer, Operation
 from actors.shards.recompute import cost_of
-from actors.steps.core import effects, events
-from actors.steps.core.arrays import PROJECTIONS, KeptGradient, sum_of_squares
-from actors.steps.core.shard_jobs import COUNTED, Job, JobKind
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.shared import effects, events
+from actors.steps.shared.arrays import PROJECTIONS, KeptGradient, sum_of_squares
+from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind
 from checkpoint.format.slices import TensorSlice
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.gradient_layout import gradient_layout

@@ -9,7 +9,7 @@ from typing import Any
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs
 from actors.steps.consensus.timeline import step_of
-from actors.steps.core.verdict import convictions_error, grounds
+from actors.steps.shared.verdict import convictions_error, grounds
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from actors.participant.storage.state_dir import NOTICE
 from actors.participant.stored_proofs import StoredProof, view_prefix
-from actors.steps.core.stage_assignment import group_of
+from actors.steps.shared.stage_assignment import group_of
 from checkpoint.admissions import Admissions, spans_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holdings

@@ -14,7 +14,7 @@ from actors.participant.storage.stable_storage import ACCEPTOR, has_begun
 from actors.participant.storage.state_dir import KEPT
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import timeline_of
-from actors.steps.core.steering_rules import owners_changes
+from actors.steps.shared.steering_rules import owners_changes
 from checkpoint.catalog import CheckpointState, checkpoint_ids, inspect
 from checkpoint.format.errors import CheckpointError
 from checkpoint.format.manifest import Manifest

@@ -7,7 +7,7 @@ from collections.abc import Set
 
 from actors.interface.status import MeshStatus, RunPhase
 from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
-from actors.steps.rounds.shared.led_slot import PauseReason
+from actors.steps.rounds.led_slot import PauseReason
 from orchestrator.config.checks import run_shape
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds

@@ -8,8 +8,8 @@ from operator import attrgetter
 
 from actors.interface.spec import step_setup
 from actors.interface.status import MeshStatus, RunPhase
-from actors.steps.core.fault_record import PATIENT_ROUNDS, USUAL_ROUNDS, suspensions_in
 from actors.steps.open_run.flowing.useful_uplink import MBIT, Offer, needed_uplink
+from actors.steps.shared.faults import PATIENT_ROUNDS, USUAL_ROUNDS, suspensions_in
 from orchestrator.config.run_config import RunConfig
 from orchestrator.open_run.admission.capacity import free_seats, joining, most_seats, present, room
 from orchestrator.open_run.admission.door import LEAVING_S, Door, Entry

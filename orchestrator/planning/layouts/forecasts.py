@@ -12,8 +12,8 @@ from functools import cache, cached_property
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.core.setup import StepSections
 from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.shared.setup import StepSections
 from actors.transport.wire.frame import MAX_PAYLOAD
 from orchestrator.config.checks import check, run_shape
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.steps.core.setup import StepSections
+from actors.steps.shared.setup import StepSections
 from actors.transport.streams.limits import CORE_S_PER_GB, SERIAL_CORE_S_PER_GB
 from orchestrator.planning.steps.planned_step import allreduce_share
 from sharding.plan.memory import FP32

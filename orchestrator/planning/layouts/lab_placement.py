@@ -19,7 +19,7 @@ from functools import cache, cached_property, lru_cache
 import numpy as np
 import numpy.typing as npt
 
-from actors.steps.view_change.rebalance import LACKING
+from actors.steps.recovery.rebalance import LACKING
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import REPLICA_GROWTH, STAGE_GROWTH, pools_of, spread
 from orchestrator.planning.layouts.forecasts import RunLayout

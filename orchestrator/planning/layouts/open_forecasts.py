@@ -19,8 +19,8 @@ from actors.interface.spec import ParticipantSections
 from actors.shards.home_fit import home_memory
 from actors.shards.memory_fit import member_memory, without_bf16
 from actors.steps.consensus.planned_route import MOST_FLOWING_PARTS
-from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.shared.setup import StepSections, StepSetup
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import (
     DECISION_BYTES,

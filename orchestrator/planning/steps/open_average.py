@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from actors.steps.averaging.ownership import sent_vectors, weights_for
-from actors.steps.core.setup import StepSetup
 from actors.steps.large_mesh.grid import LINK_SHARE, grid_for, grid_weights
+from actors.steps.shared.setup import StepSetup
 
 LINKS = int(LINK_SHARE * StepSetup.max_links)
 MOST_WITHOUT_GRID = LINKS + 1

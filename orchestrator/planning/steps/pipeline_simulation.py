@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from actors.steps.core.shard_jobs import COUNTED, JobKind
 from actors.steps.pipeline.schedules import PipelineSchedule
+from actors.steps.shared.shard_jobs import COUNTED, JobKind
 from orchestrator.planning.steps.connections import HomeConnection, SharedDownlink, SharedUplink, TransferredMessage
 
 Route = Sequence[int]

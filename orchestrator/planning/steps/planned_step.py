@@ -17,9 +17,9 @@ import numpy as np
 from actors.steps.averaging.ownership import sent_vectors, weights_for
 from actors.steps.consensus.committed_view import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
-from actors.steps.core.setup import StepSetup
 from actors.steps.large_mesh.grid import LINK_SHARE, grid_weights
 from actors.steps.pipeline.schedules import PipelineSchedule
+from actors.steps.shared.setup import StepSetup
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import (
     BoundaryBytes,
@@ -35,7 +35,7 @@ share of the microbatches. Replicas differ little from those beside them, and `c
 
 
 def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], microbatches: int) -> list[tuple[int, ...]]:
-    """Return the replica of each stage for every microbatch, by the rule of `actors/steps/core/route_choice.py`.
+    """Return the replica of each stage for every microbatch, by the rule of `actors/steps/shared/route_choice.py`.
 
     Each microbatch goes to the replica that would be done first if it never waited. A part of the load is random, so
     that replicas do not always exchange with the same ones.

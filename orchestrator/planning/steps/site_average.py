@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-from actors.steps.core.arrays import CHUNK
 from actors.steps.open_run.flowing.link_shares import Party, StageShares, round_shares
+from actors.steps.shared.arrays import CHUNK
 from sharding.plan.memory import FP32
 
 CHECKED_CHUNKS = 2

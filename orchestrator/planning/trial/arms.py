@@ -10,7 +10,7 @@ from enum import StrEnum
 from operator import attrgetter
 from typing import Any
 
-from actors.steps.core.setup import StepSections
+from actors.steps.shared.setup import StepSections
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig

@@ -12,7 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from actors.steps.core.setup import StepSections
+from actors.steps.shared.setup import StepSections
 from orchestrator.config.run_config import RunConfig
 from sharding.codecs.formats import (
     BF16_BITS,

@@ -23,7 +23,7 @@ from safetensors.torch import save_file
 
 from actors.shards.memory_fit import stage_memory
 from actors.steps.averaging.formats import RoundedFormat, decoded
-from actors.steps.core.verdict import TOLERANCE
+from actors.steps.shared.verdict import TOLERANCE
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS

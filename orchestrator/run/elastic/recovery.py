@@ -22,7 +22,7 @@ from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import MeshStatus, RunPhase, VoteStatus
 from actors.run_events.nodes import GoingOnWithout
 from actors.run_events.run_end import RESTART
-from actors.steps.durability.last_save import longest_stop_s
+from actors.steps.recovery.deadlines import longest_stop_s
 from orchestrator.run.elastic.observation import (
     Action,
     Fail,

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from actors.interface.spec import MIN_TIMEOUT_S, stage_bytes
-from actors.steps.durability.last_save import longest_stop_s
+from actors.steps.recovery.deadlines import longest_stop_s
 from orchestrator.config.run_config import RunConfig
 from sharding.plan.partition import partition
 

@@ -16,7 +16,7 @@ from actors.run_events.driver import ParticipantAnswers, ParticipantLost
 from actors.run_events.nodes import NodeEnding
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.durability.last_save import LAST_SAVE_TIMEOUTS
+from actors.steps.recovery.deadlines import LAST_SAVE_TIMEOUTS
 from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import sigterm_postponed
 from orchestrator.run.monitoring.commit_order import CommitOrder

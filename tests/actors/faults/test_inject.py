@@ -16,7 +16,7 @@ from actors.faults.inject import Injector, NoFaults, injector_for
 from actors.faults.log import FaultLog
 from actors.interface.fault_schedule import parse
 from actors.steps.consensus.leader_messages import ReadyToCommit
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from tests.actors.interface.test_spec import spec
 from tests.actors.steps.support.builders import context_of, decision_of, prepared_of, voters
 

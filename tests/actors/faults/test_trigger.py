@@ -11,8 +11,8 @@ from actors.steps.consensus.commit_record import CommitRecord, Traffic
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.messages import Accept, Accepted
-from actors.steps.core import effects
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared import effects
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 
 RECORD = CommitRecord(3, 4, 1.0, 1.0, 1.0, 0.1, 800, 1.0, None, "ann", {}, {}, {}, {}, 0, 0)
 PREPARED = ReadyToCommit(4, 0, 1, "hash", 1.0, "parameters", (), 1.0, Traffic())

@@ -12,8 +12,8 @@ from actors.interface.fault_schedule import StepPhase, parse, parse_all
 from actors.run_events.faults import FaultInjected
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accept
-from actors.steps.core import effects
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared import effects
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError

@@ -10,8 +10,8 @@ from actors.messaging.tensor_admission import TensorAdmission
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.consensus.timeline import step_id
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.shared.shard_jobs import Purpose
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.wire.values import TensorSpec
 from sharding.config import DENSE, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig

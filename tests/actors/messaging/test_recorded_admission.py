@@ -8,7 +8,7 @@ import numpy as np
 
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.steps.checks.messages import CheckOrder, Recorded
-from actors.steps.core.setup import ConsensusConfig
+from actors.steps.shared.setup import ConsensusConfig
 from tests.actors.messaging.admitting import ACTIVATION, NOW, ROUTE, STAGES, TOKENS, admission, fits, spec_of, vector
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from actors.messaging.tensor_admission import TensorAdmission
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
 from actors.transport.wire.values import TensorSpec
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig
 from tests.actors.messaging.admitting import NOW, fits, slice_, spec_of, vector

@@ -15,9 +15,9 @@ from actors.messaging.registry import BACKGROUND, CONTROL
 from actors.messaging.send_queues import Priority, SendQueues
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.shard_jobs import Payload, Purpose, TokensOf
 from actors.steps.pipeline.messages import Forward
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
+from actors.steps.shared.shard_jobs import Payload, Purpose, TokensOf
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError
 from actors.transport.wire.values import Array

@@ -14,9 +14,9 @@ from actors.messaging.registry import BACKGROUND, build_registry
 from actors.messaging.send_queues import SendLimits, SendQueues
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.shard_jobs import Payload, Purpose
 from actors.steps.pipeline.messages import Forward
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
+from actors.steps.shared.shard_jobs import Payload, Purpose
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.schema import Lane

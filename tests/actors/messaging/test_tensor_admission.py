@@ -10,9 +10,9 @@ import pytest
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.timeline import step_id
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import MicrobatchDone
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
+from actors.steps.shared.shard_jobs import Purpose
 from actors.transport.wire.values import TensorSpec
 from tests.actors.messaging.admitting import (
     ACTIVATION,

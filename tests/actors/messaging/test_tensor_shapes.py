@@ -8,8 +8,8 @@ import pytest
 
 from actors.messaging.registry import build_registry
 from actors.messaging.tensor_admission import TensorAdmission
-from actors.steps.core.arrays import CHUNK
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
+from actors.steps.shared.arrays import CHUNK
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.frame import check_specs
 from actors.transport.wire.values import TensorSpec

@@ -19,8 +19,8 @@ from actors.participant import checkpoints as module
 from actors.participant.checkpoints import RunCheckpoints, check_store, commit_checkpoint, whole_checkpoints
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
-from actors.steps.core import effects, events
-from actors.steps.core.step_state import SavedStates
+from actors.steps.shared import effects, events
+from actors.steps.shared.step_state import SavedStates
 from checkpoint.catalog import catalog
 from checkpoint.commit import commit, finalize_stage
 from checkpoint.config import CheckpointConfig

@@ -5,7 +5,7 @@ import threading
 
 from actors.participant import offloader
 from actors.participant.offloader import Offloader
-from actors.steps.core.effects import Offload
+from actors.steps.shared.effects import Offload
 
 DEADLINE_S = 30.0
 

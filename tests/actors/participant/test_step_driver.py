@@ -11,7 +11,7 @@ import pytest
 from actors.faults.inject import NoFaults
 from actors.interface.clock import SYSTEM_CLOCK
 from actors.participant.step_driver import StepDriver
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 
 LOST = events.ShardsLost("killed")
 

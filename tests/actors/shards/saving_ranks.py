@@ -24,7 +24,7 @@ from actors.interface.seal_terms import seal_terms
 from actors.shards.shard import Shard
 from actors.shards.storage import state_saver
 from actors.shards.storage.state_saver import fetched_state, snapshot_folder
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from checkpoint import joint_part
 from checkpoint.commit import commit
 from checkpoint.config import CheckpointConfig

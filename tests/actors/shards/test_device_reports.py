@@ -11,8 +11,8 @@ from actors.run_events.participant import Bf16Emulated, CheckpointingTurnedOn, D
 from actors.shards import supervisor as supervisor_module
 from actors.shards.group import BuiltStage, ShardFailedError
 from actors.shards.supervisor import MAX_ERRORS, ShardSupervisor
-from actors.steps.core import events
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared import events
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import initial_specs
 from sharding.devices import Device, PassMemoryError

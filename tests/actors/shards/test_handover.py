@@ -18,7 +18,7 @@ from actors.shards import direct_channel, handover
 from actors.shards.direct_channel import listen
 from actors.shards.group import JobResult, ShardFailedError
 from actors.shards.shared_tensors import MIN_SHARED, SharedTensors, find_shared
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from actors.transport.security.identity import Owner
 from benchmarks.state.passes import group_of
 from tests.actors.transport import helpers

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from actors.shards.operations import SnapshotFailed, combine
-from actors.steps.core import effects, events
-from actors.steps.core.arrays import KeptGradient, rank_ranges
+from actors.steps.shared import effects, events
+from actors.steps.shared.arrays import KeptGradient, rank_ranges
 
 
 def test_each_rank_gets_its_part_of_a_vector() -> None:

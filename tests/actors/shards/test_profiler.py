@@ -10,7 +10,7 @@ import pytest
 from actors.shards.group import JobResult, ShardTimes
 from actors.shards.profiler import StepProfiler
 from actors.steps.consensus.commit_record import StepProfile
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.emulation.shaping import OVERHEAD
 from actors.transport.links.busy_time import TransferTime

@@ -24,8 +24,8 @@ from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard import Shard
 from actors.shards.shard_actor import ShardActor
 from actors.shards.storage.state_saver import StateWritten
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Purpose
+from actors.steps.shared import effects, events
+from actors.steps.shared.shard_jobs import Job, JobKind, NotFinite, Purpose
 from checkpoint.config import CheckpointConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition

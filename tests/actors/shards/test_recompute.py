@@ -11,10 +11,10 @@ from actors.interface.fault_schedule import Lie
 from actors.shards.operations import combine
 from actors.shards.recompute import recompute
 from actors.shards.shard import Shard
-from actors.steps.core import effects
-from actors.steps.core.arrays import tensors_digest
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
-from actors.steps.core.verdict import TOLERANCE, distance
+from actors.steps.shared import effects
+from actors.steps.shared.arrays import tensors_digest
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared.verdict import TOLERANCE, distance
 from benchmarks.cheating.checked_run import EXACT, SourceCode, spec_of
 from benchmarks.cheating.plain_run import new_shard
 from sharding.config import DENSE, AveragingConfig, CodecConfig

@@ -12,7 +12,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.shards.operations import SnapshotFailed
 from actors.shards.shard import Shard
 from actors.shards.storage.state_saver import StateWritten, fetched_state, snapshot_folder
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store

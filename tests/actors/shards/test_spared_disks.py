@@ -17,7 +17,7 @@ from actors.steps.averaging import rounding
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import RoundedFormat, decoded
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from checkpoint.states import snapshot_folder as folders
 from checkpoint.states.shared_state import LiveState, ProvidedState
 from checkpoint.states.state_file import open_state

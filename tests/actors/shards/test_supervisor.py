@@ -25,7 +25,7 @@ from actors.shards.operations import Answer, Operation, SnapshotFailed
 from actors.shards.storage.state_saver import snapshot_folder
 from actors.shards.supervisor import MAX_ERRORS, MAX_SAVING, ShardSupervisor
 from actors.steps.consensus.membership_messages import Abort
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from actors.transport.wire.fields import MAX_TEXT
 from checkpoint.format.errors import CheckpointError
 from checkpoint.states.snapshot_folder import SnapshotFolder

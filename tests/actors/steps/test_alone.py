@@ -10,11 +10,11 @@ import pytest
 
 from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.core import effects, events
-from actors.steps.core.arrays import Float32, KeptGradient
-from actors.steps.core.parameter_hashes import has_hash_for_joiner
-from actors.steps.core.shard_jobs import JobKind
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects, events
+from actors.steps.shared.arrays import Float32, KeptGradient
+from actors.steps.shared.parameter_hashes import has_hash_for_joiner
+from actors.steps.shared.shard_jobs import JobKind
 from tests.actors.steps.support.parts import SETUP, vector
 from tests.actors.steps.support.signatures import PeerSignatures
 

@@ -13,19 +13,19 @@ import pytest
 from actors.messaging.registry import message_classes
 from actors.steps import dispatcher, protocol
 from actors.steps.checks import step_hooks as checks
-from actors.steps.core import events
-from actors.steps.core.hooks import Hooks
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.shard_jobs import Tensors
 from actors.steps.dispatcher import ORDER, Dispatcher, in_order, with_helpers
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 from actors.steps.large_mesh.step_hooks import LargeMesh
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.flowing.memory import FlowMemory
 from actors.steps.open_run.policy import OpenRunTrust
 from actors.steps.pipeline.messages import Backward
-from actors.steps.rounds.shared.kind import RoundKinds
+from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, PartWritten, StageComplete
+from actors.steps.rounds.kind import RoundKinds
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared import events
+from actors.steps.shared.hooks import Hooks
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.shard_jobs import Tensors
 from tests.actors.steps.support.builders import Desk, decision_of, voters
 from tests.actors.steps.support.parts import context
 

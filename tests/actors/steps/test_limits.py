@@ -18,11 +18,11 @@ from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import Proof
 from actors.steps.consensus.room import MAX_FOR_NEWCOMERS, MAX_PROFILES, USUAL_NAME, RunShape
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
-from actors.steps.core import events
-from actors.steps.core.step_state import MAX_GONE
-from actors.steps.view_change.admission_queue import StageDenial
-from actors.steps.view_change.rollback import NoRollback, snapshot_rollback
-from actors.steps.view_change.view_change import next_view
+from actors.steps.recovery.admission_queue import StageDenial
+from actors.steps.recovery.rollback import NoRollback, snapshot_rollback
+from actors.steps.recovery.view_change import next_view
+from actors.steps.shared import events
+from actors.steps.shared.step_state import MAX_GONE
 from tests.actors.steps.support.builders import (
     Desk,
     context_of,

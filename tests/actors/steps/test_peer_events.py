@@ -10,12 +10,12 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, ReportUpdate
 from actors.steps.consensus.membership_messages import AdmissionRequest, RemoveVoters
 from actors.steps.consensus.messages import Decided, DecisionRequest, Prepare, Promise
-from actors.steps.core.effects import ExportState, SavePart
-from actors.steps.core.events import PartSaved, PeerLost, PeerUp, StateExported, Tick
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
-from actors.steps.state_transfer.messages import ChunkRequest, StateOffer, StateRequest, TransferKind
-from tests.actors.steps.state_transfer.giving import state_offer
+from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, PartWritten
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.transfer_messages import ChunkRequest, StateOffer, StateRequest, TransferKind
+from actors.steps.shared.effects import ExportState, SavePart
+from actors.steps.shared.events import PartSaved, PeerLost, PeerUp, StateExported, Tick
+from tests.actors.steps.recovery.giving import state_offer
 from tests.actors.steps.support.parts import STEP, vector
 from tests.actors.steps.support.whole import Whole
 

@@ -12,11 +12,11 @@ from actors.steps.consensus.leader_messages import Heartbeat, LabsAwaited, Repor
 from actors.steps.consensus.membership_messages import Abort, AdmissionRequest, RemoveVoters, StateAttestation
 from actors.steps.consensus.messages import Accept, Decided, DecisionRequest, Prepare, Promise
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.durability.messages import CheckpointAnnounced, HandingOver
 from actors.steps.pipeline.messages import Forward
 from actors.steps.protocol import StepProtocol
+from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, HandingOver
+from actors.steps.shared import effects, events
+from actors.steps.shared.shard_jobs import Purpose
 from sharding.train_config import LostStagePolicy
 from tests.actors.steps.support.builders import (
     Desk,

@@ -8,7 +8,7 @@ import pytest
 
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.messages import Accepted, Promise
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of
 from tests.actors.steps.support.random_events import MEMBERS, happen
 

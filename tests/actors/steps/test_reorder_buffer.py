@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from actors.steps import dispatcher
-from actors.steps.core.shard_jobs import Purpose, TokensOf
 from actors.steps.dispatcher import ReorderBuffer
+from actors.steps.shared.shard_jobs import Purpose, TokensOf
 
 
 def test_messages_are_returned_in_their_order_of_arrival() -> None:

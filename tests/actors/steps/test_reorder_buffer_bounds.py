@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from actors.steps.core.shard_jobs import Payload, Purpose, TokensOf
 from actors.steps.dispatcher import ReorderBuffer
+from actors.steps.shared.shard_jobs import Payload, Purpose, TokensOf
 
 MIB = 1 << 20
 

@@ -14,11 +14,11 @@ from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.leader_messages import ReportUpdate, StartAveraging
 from actors.steps.consensus.membership_messages import StateAttestation
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.durability.messages import PartWritten, StageComplete
+from actors.steps.consensus.schema import Message
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
-from actors.steps.schema.message import Message
+from actors.steps.recovery.checkpoint_messages import PartWritten, StageComplete
 from actors.steps.sender_rules import RULES, all_rules
+from actors.steps.shared.shard_jobs import Purpose
 from tests.actors.steps.support.builders import (
     Desk,
     context_of,

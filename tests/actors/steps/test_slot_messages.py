@@ -10,7 +10,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import Heartbeat, ReportUpdate, ResendOrder
 from actors.steps.consensus.membership_messages import LeaveRequest, StateAttestation
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Decided, DecisionRequest, Prepare, Promise
-from actors.steps.core import events
+from actors.steps.shared import events
 from tests.actors.steps.support.builders import (
     Desk,
     commit_of,

@@ -10,13 +10,13 @@ import pytest
 from actors.steps.consensus.leader_messages import AveragingStalled
 from actors.steps.consensus.membership_messages import AdmissionRequest, LeaveRequest
 from actors.steps.consensus.messages import DecisionRequest, Prepare
-from actors.steps.core.effects import Departed, ExportGradient, ExportState, RestartShards, SuspectPeer
-from actors.steps.core.events import Computed, GradientExported, LeaveRequested, StateExported, Tick
 from actors.steps.pipeline.messages import MicrobatchLate
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
-from actors.steps.state_transfer.messages import ChunkRequest, ChunkUnavailable, StateRequest, TransferKind
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.transfer_messages import ChunkRequest, ChunkUnavailable, StateRequest, TransferKind
+from actors.steps.shared.effects import Departed, ExportGradient, ExportState, RestartShards, SuspectPeer
+from actors.steps.shared.events import Computed, GradientExported, LeaveRequested, StateExported, Tick
 from tests.actors.steps.member.ordered import average
-from tests.actors.steps.state_transfer.giving import update
+from tests.actors.steps.recovery.giving import update
 from tests.actors.steps.support.parts import STEP, forward, vector
 from tests.actors.steps.support.whole import Whole
 

@@ -8,8 +8,8 @@ from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, StartAveraging
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Decided, Prepare, Promise
-from actors.steps.core import effects, events
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects, events
 from orchestrator.testing.faults import WorldFault
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of, lead, plan_of, report_of, sent, voters
 from tests.worlds.steps.world import StepWorld

@@ -11,10 +11,10 @@ from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.consensus.timeline import step_id
-from actors.steps.core.effects import ExportGradient
-from actors.steps.core.events import Computed, GradientExported, StateRestored
-from actors.steps.core.shard_jobs import JobKind, Purpose
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, PipelineDone
+from actors.steps.shared.effects import ExportGradient
+from actors.steps.shared.events import Computed, GradientExported, StateRestored
+from actors.steps.shared.shard_jobs import JobKind, Purpose
 from tests.actors.steps.member.ordered import average
 from tests.actors.steps.support.parts import STEP, forward, vector
 from tests.actors.steps.support.whole import Whole

@@ -15,7 +15,7 @@ from pathlib import Path
 from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import KEPT
 from actors.steps.consensus.decision import Decision
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.key_folder import local_keys

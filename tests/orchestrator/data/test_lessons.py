@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from actors.interface.counted_tokens import StepSamples, plain_ids
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.lessons.knowledge import Knowledge

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from actors.interface.counted_tokens import loss_scale, plain_ids
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.data.lessons.lesson import Lesson
 from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.rows import answer_of

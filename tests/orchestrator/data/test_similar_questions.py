@@ -8,7 +8,7 @@ import pytest
 from pydantic import TypeAdapter
 
 from actors.interface.counted_tokens import StepSamples, plain_ids
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.lessons.lesson import Lesson, LessonPlan, SourceUse
 from orchestrator.data.lessons.question_noise import QuestionNoise

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import GPIPE, ONE_F_ONE_B, ZERO_BUBBLE, PipelineSchedule, schedule_of
+from actors.steps.shared.shard_jobs import JobKind
 from benchmarks.plan.published import SCHEDULE as PIPEDREAM
 from orchestrator.planning.steps.connections import HomeConnection, SharedDownlink, SharedUplink, TransferredMessage
 from orchestrator.planning.steps.pipeline_simulation import (

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from actors.interface.counted_tokens import StepSamples
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.run.reference.training import run_reference
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary

@@ -15,7 +15,7 @@ from actors.shards.card_rounding import round_on_card
 from actors.shards.shard import Shard
 from actors.steps.averaging import rounding
 from actors.steps.averaging.formats import RoundedFormat
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
 from sharding.codecs.gradient_layout import GradientLayout, gradient_layout

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from actors.shards.shard import Shard
-from actors.steps.core.verdict import differs
+from actors.steps.shared.verdict import differs
 from benchmarks.cheating import checked_run
 from orchestrator.testing import shards as simulated_shards
 from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from actors.shards.shard import Shard
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from sharding.engine import named_state
 from tests.actors.shards.saving_ranks import COMMIT, Rank, digests, participant, with_store
 from tests.sharding.gpu.processes import on_gpus

@@ -12,7 +12,7 @@ import torch
 
 from actors.shards.stage_weights import StageWeights
 from actors.shards.storage.frozen_weights import KeptWeights, WeightChunks
-from actors.steps.core.effects import KeepWeights, StoreWeights
+from actors.steps.shared.effects import KeepWeights, StoreWeights
 from sharding.model.initial_values import InitialValues
 from sharding.model.stage import build_stage
 from sharding.pretrained.files import WeightFiles

@@ -8,8 +8,8 @@ import numpy as np
 
 from actors.interface.fault_schedule import Lie
 from actors.shards.shard import Shard
-from actors.steps.core import effects
-from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Purpose
+from actors.steps.shared import effects
+from actors.steps.shared.shard_jobs import Job, JobKind, NotFinite, Purpose
 from benchmarks.cheating.checked_run import SourceCode, settings_of, spec_of
 from sharding.config import AveragingConfig, CodecConfig
 from sharding.engine.engine import StageEngine

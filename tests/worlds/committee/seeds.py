@@ -18,8 +18,8 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.messages import Accept, Accepted, Endorsed
 from actors.steps.consensus.proof import ProvenDecision
-from actors.steps.core import effects, events
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects, events
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from tests.worlds.lies import seeds as lies

@@ -5,7 +5,7 @@ from __future__ import annotations
 from actors.interface.removal_watch import RemovalWatch
 from actors.participant.status_snapshot import vote_statuses
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.steps.core import events
+from actors.steps.shared import events
 from tests.worlds.steps.world import StepWorld
 
 LOOK_S = 2.0

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from actors.steps.core.shard_jobs import Job
 from actors.steps.pipeline.schedules import ONE_F_ONE_B
+from actors.steps.shared.shard_jobs import Job
 from orchestrator.config.scenarios.trace import TraceLine
 from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality

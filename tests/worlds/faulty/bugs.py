@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, get_args
 
 from actors.messaging.registry import message_classes
-from actors.steps.schema.message import Message
+from actors.steps.consensus.schema import Message
 from tests.worlds.field_subjects import SUBJECTS, DeclaredField, Subject, classes_in, declared_fields
 
 TENSORS = ("tensors",)

@@ -14,12 +14,12 @@ from actors.steps.checks.messages import CheckOrder
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.evidence import PartFinding, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.effects import Effect, Send
-from actors.steps.core.shard_jobs import Payload
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import signed
+from actors.steps.consensus.schema import Channel, Message
 from actors.steps.pipeline import messages as pipeline
-from actors.steps.schema.message import Channel, Message
+from actors.steps.shared.effects import Effect, Send
+from actors.steps.shared.shard_jobs import Payload
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import signed
 from tests.worlds.faulty.bugs import TENSORS, Bug, Mode
 from tests.worlds.faulty.values import Values, empty, garbage, types_of
 

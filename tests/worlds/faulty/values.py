@@ -11,7 +11,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import numpy as np
 
-from actors.steps.core.shard_jobs import Tensors
+from actors.steps.shared.shard_jobs import Tensors
 from tests.worlds.faulty.bugs import Mode
 from tests.worlds.field_subjects import classes_in
 

@@ -16,9 +16,9 @@ from unittest.mock import patch
 from actors.interface import spec as participant_spec
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import StartAveraging
-from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig, StepSetup
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects
+from actors.steps.shared.setup import ConsensusConfig, StepSetup
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.home import Condition, Home
 from orchestrator.testing.network import Quality

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from actors.steps.core import effects, events
 from actors.steps.large_mesh.messages import Relayed, Spread
+from actors.steps.shared import effects, events
 from orchestrator.testing.network import Quality
 from tests.worlds.aimed import seeds as aimed
 from tests.worlds.elastic import seeds as elastic

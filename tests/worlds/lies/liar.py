@@ -16,9 +16,9 @@ from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.messages import Accept, Accepted, Endorsed, Prepare, Promise
 from actors.steps.consensus.proof import Vote
-from actors.steps.core.effects import Send
-from actors.steps.core.events import Received
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.effects import Send
+from actors.steps.shared.events import Received
+from actors.steps.shared.step_state import StepContext
 from orchestrator.testing.faults import WorldFault
 from tests.worlds.steps.world import StepWorld
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Accept
-from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from tests.worlds.lies.liar import DoubleVoter, RandomLiar, Tampering

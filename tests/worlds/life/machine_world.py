@@ -15,7 +15,7 @@ from actors.interface.token_source import SteerableOpener, TokenSourceOpener
 from actors.run_events.checks import WorkDisputed
 from actors.run_events.leadership import DecisionRefused
 from actors.steps.consensus.timeline import timeline_of
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from actors.transport.gossip.gossip_connection import MAX_FRAME
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity

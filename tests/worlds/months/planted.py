@@ -39,7 +39,7 @@ FAULTS: dict[str, tuple[str | tuple[object, Function], Function]] = {
     "unfinished-checkpoints": ("actors.participant.checkpoints.remove_abandoned", lambda *given: []),
     # A checkpoint that could not be read is never tried again.
     "remembered-failure": (
-        "actors.steps.durability.local_snapshots.LocalSnapshots._may_fetch",
+        "actors.steps.recovery.local_snapshots.LocalSnapshots._may_fetch",
         lambda self, checkpoint: not self._context.saved.unusable_checkpoints,
     ),
     # The inner steps of a member that has slept are held against it when a restarted leader begins the round again.

@@ -14,8 +14,8 @@ from unittest.mock import patch
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import RunPhase
 from actors.run_events.checks import WorkDisputed
-from actors.steps.core import effects
-from actors.steps.core.setup import StepSetup
+from actors.steps.shared import effects
+from actors.steps.shared.setup import StepSetup
 from checkpoint.admissions import Approval, spans_of
 from checkpoint.catalog import checkpoint_ids
 from checkpoint.sealing.charter import machine_code

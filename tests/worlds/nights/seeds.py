@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from orchestrator.testing.home import Home
 from tests.worlds.runtime.club import ClubWorld, club_spec
 from tests.worlds.seeds import TOTAL, parser, run_seeds

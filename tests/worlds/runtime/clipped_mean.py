@@ -9,9 +9,9 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.steps.consensus.leader_messages import StartAveraging
-from actors.steps.core.arrays import chunk_size
-from actors.steps.core.step_state import StepContext
 from actors.steps.large_mesh.grid import Grid, flowing_grid_of, seated
+from actors.steps.shared.arrays import chunk_size
+from actors.steps.shared.step_state import StepContext
 
 Vector = npt.NDArray[np.float64]
 Weighted = tuple[Vector, int]

@@ -34,8 +34,8 @@ from actors.steps.consensus.committed_view import FEWEST_VOTERS
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
-from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects
 from orchestrator.testing.home import Condition, Home
 from sharding.plan.partition import partition, whole_stage
 from sharding.plan.rounds import outer_rule

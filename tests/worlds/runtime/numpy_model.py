@@ -20,7 +20,7 @@ import numpy.typing as npt
 from actors.interface.counted_tokens import StepSamples, plain_ids
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSource
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared.shard_jobs import Purpose
 from sharding.config import DENSE, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.packed_rows import TEXT_START
 from sharding.plan.lr_schedule import learning_rate

@@ -8,7 +8,7 @@ from typing import Any
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.operations import Answer, Operation
-from actors.steps.core import events
+from actors.steps.shared import events
 from orchestrator.testing.shards import SimulatedShards
 from tests.worlds.runtime.numpy_engine import NumpyEngine
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSourceOpener
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from checkpoint.storage.run_claims import RunClaim, process_table, write_claim
 from checkpoint.storage.store import Store
 from orchestrator.testing.home import Home

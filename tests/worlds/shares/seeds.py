@@ -14,14 +14,14 @@ from collections import Counter
 from dataclasses import replace
 from itertools import accumulate, count, pairwise
 
-from actors.steps.core import events
 from actors.steps.protocol import StepProtocol
-from actors.steps.state_transfer.messages import (
+from actors.steps.recovery.transfer_messages import (
     ChunkRequest,
     StateRequest,
     TransferKind,
     WeightsRequest,
 )
+from actors.steps.shared import events
 from orchestrator.testing.faults import WorldFault
 from sharding.plan.layer_shares import LayerShares
 from tests.worlds.nodes import Node

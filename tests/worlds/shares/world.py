@@ -12,12 +12,12 @@ import numpy as np
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
-from actors.steps.core import effects, events
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.stage_assignment import group_of, holdings_of
 from actors.steps.protocol import StepProtocol
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
+from actors.steps.shared import effects, events
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.stage_assignment import group_of, holdings_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.storage.holding_marks import from_marks, marks_of

@@ -9,9 +9,9 @@ from typing import Any
 from actors.faults.lies import Liar
 from actors.faults.trigger import Trigger, phases_of, step_of
 from actors.interface.fault_schedule import Fault, Lie, StepPhase
-from actors.steps.core import events
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.shared.leader_phase import LeaderPhase
+from actors.steps.rounds.phases import LeaderPhase
+from actors.steps.shared import events
 from orchestrator.testing.faults import Place, ScheduledFaults, WorldFault
 from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality

@@ -14,9 +14,9 @@ from collections import Counter
 from typing import Any
 
 from actors.steps.consensus.commit_record import CommitRecord, RoundTrace, Timing
-from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared import effects
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from orchestrator.testing.network import Quality
 from sharding.config import AveragingConfig
 from sharding.train_config import LostStagePolicy, ScheduleName

@@ -24,8 +24,8 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.details import summary
 from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
-from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared.setup import StepSetup
 from orchestrator.testing.home import DOWN, Condition
 from sharding.train_config import LostStagePolicy
 from tests.worlds.nodes import Node

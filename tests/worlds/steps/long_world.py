@@ -26,9 +26,9 @@ from actors.messaging.registry import build_registry
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from actors.steps.consensus.messages import Decided
-from actors.steps.core import effects, events
-from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects, events
+from actors.steps.shared.setup import StepSetup
 from actors.transport.wire.errors import WireError
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.testing.home import DOWN

@@ -8,10 +8,10 @@ from typing import Any
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
-from actors.steps.core import effects
-from actors.steps.core.setup import StepSetup
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.shared.leader_phase import LeaderPhase
+from actors.steps.rounds.phases import LeaderPhase
+from actors.steps.shared import effects
+from actors.steps.shared.setup import StepSetup
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.home import Condition
 from sharding.config import AveragingConfig, LayoutConfig

@@ -5,7 +5,7 @@ Many tests name a seed that shows a situation. A plain shuffle would give each s
 
 import random
 
-from actors.steps.core.part import Part
+from actors.steps.shared.part import Part
 
 PLACES = (
     *("LargeMesh", "RosterTransfer", "DetailsTransfer", "Quorum", "CheckpointSaver", "DecisionLog", "Leader"),

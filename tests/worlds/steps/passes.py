@@ -12,10 +12,10 @@ import numpy as np
 
 from actors.interface.fault_schedule import Lie
 from actors.shards.cheats import Cheater
-from actors.steps.core.arrays import PROJECTIONS, Float32
-from actors.steps.core.effects import Recompute
-from actors.steps.core.events import Recomputed
-from actors.steps.core.shard_jobs import Job, JobKind, Payload, Tensors, TokensOf
+from actors.steps.shared.arrays import PROJECTIONS, Float32
+from actors.steps.shared.effects import Recompute
+from actors.steps.shared.events import Recomputed
+from actors.steps.shared.shard_jobs import Job, JobKind, Payload, Tensors, TokensOf
 
 PLACES = np.arange(16, dtype=np.float32)
 DRIFT = 0.05

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from actors.steps.core import events
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import events
 from orchestrator.testing.home import DOWN, Condition
 from tests.worlds.nodes import Node, World
 

@@ -19,8 +19,8 @@ from typing import Any
 
 from actors.interface.fault_schedule import Fault as Scheduled
 from actors.interface.fault_schedule import Lie, parse_all
-from actors.steps.core.setup import ConsensusConfig
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared.setup import ConsensusConfig
 from orchestrator.testing.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.testing.network import Quality
 from sharding.config import AveragingConfig

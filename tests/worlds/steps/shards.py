@@ -9,11 +9,11 @@ import numpy as np
 
 from actors.interface.fault_schedule import Lie
 from actors.shards.recompute import cost_of
-from actors.steps.core import effects, events
-from actors.steps.core.arrays import KeptGradient, digest
-from actors.steps.core.shard_jobs import Job, JobKind, NotFinite, Payload, Purpose
 from actors.steps.protocol import StepProtocol
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.shared import effects, events
+from actors.steps.shared.arrays import KeptGradient, digest
+from actors.steps.shared.shard_jobs import Job, JobKind, NotFinite, Payload, Purpose
 from orchestrator.testing.home import DOWN, Condition
 from tests.worlds.nodes import Node, World
 from tests.worlds.steps.exact_model import LENGTH, NOISE, Engine, parameter_hash

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from actors.steps.core import effects, events
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects, events
 from tests.worlds.nodes import Node, World
 from tests.worlds.steps.exact_model import Engine, Vector, parameter_hash
 from tests.worlds.steps.invariants import Invariants

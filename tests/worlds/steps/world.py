@@ -18,12 +18,12 @@ from actors.steps.consensus.commit_record import CommitRecord, Traffic
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import FEW
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.steps.core import effects, events
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.shard_jobs import ChunkOf, Payload, Tensors, TokensOf
+from actors.steps.consensus.schema import Channel, Message
 from actors.steps.protocol import StepProtocol
-from actors.steps.schema.message import Channel, Message
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.recovery.transfer_messages import StateChunk, TransferKind
+from actors.steps.shared import effects, events
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.shard_jobs import ChunkOf, Payload, Tensors, TokensOf
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.home import DOWN
 from orchestrator.testing.network import Quality

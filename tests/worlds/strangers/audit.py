@@ -11,13 +11,13 @@ from actors.run_events.leadership import StepPaused
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
-from actors.steps.core import effects
-from actors.steps.core.shard_jobs import Tensors
-from actors.steps.core.stage_assignment import refusal
 from actors.steps.open_run.flowing.memory import PATIENCE_TIMEOUTS
 from actors.steps.open_run.flowing.messages import SumFault, SumsRefused
-from actors.steps.rounds.shared.led_slot import PauseReason
-from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, TransferKind
+from actors.steps.recovery.transfer_messages import ChunkRequest, StateChunk, TransferKind
+from actors.steps.rounds.led_slot import PauseReason
+from actors.steps.shared import effects
+from actors.steps.shared.shard_jobs import Tensors
+from actors.steps.shared.stage_assignment import refusal
 from checkpoint.format.holdings import Holdings
 from orchestrator.testing.home import Home
 from tests.worlds.strangers.forgeries import FORGED_LOSS, FORGED_REASON

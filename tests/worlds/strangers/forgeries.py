@@ -6,11 +6,11 @@ import math
 import random
 from collections.abc import Callable, Sequence
 
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.open_run.flowing.messages import PassLog, SlicesLate, SumFault, SumsRefused
 from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.testing.home import Home
 from tests.worlds.strangers.sybil import Messages
 from tests.worlds.strangers.world import OpenWorld

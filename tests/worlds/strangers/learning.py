@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core.setup import StepSetup
+from actors.steps.shared.setup import StepSetup
 from sharding.codecs.gradient_layout import GradientLayout
 from sharding.config import CodecConfig
 from sharding.plan.partition import StageSpec, partition

@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any
 
 from actors.interface.spec import ParticipantSpec
-from actors.steps.core.setup import ConsensusConfig
+from actors.steps.shared.setup import ConsensusConfig
 from checkpoint.config import CheckpointConfig
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.home import Home

@@ -12,10 +12,10 @@ from actors.steps.checks.messages import Accusation, PartAccusation
 from actors.steps.consensus.evidence import Evidence, PartFinding
 from actors.steps.consensus.membership_messages import Abort, ChangeOrder, ChangeSettings, RequestDenied
 from actors.steps.consensus.messages import Accept, Accepted, Prepare
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import signed
-from actors.steps.durability.messages import StoreAccess
-from actors.steps.state_transfer.messages import StateRequest
+from actors.steps.recovery.checkpoint_messages import StoreAccess
+from actors.steps.recovery.transfer_messages import StateRequest
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import signed
 from orchestrator.testing.home import Home
 from tests.worlds.strangers.world import OpenWorld
 

@@ -14,11 +14,8 @@ from actors.steps.averaging.ownership import FEWEST_PARTS, weights_for
 from actors.steps.consensus.commit_record import AveragedChunks, CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.consensus.packed_work import PackedWork, to_bitmap
 from actors.steps.consensus.planned_route import Attempt, FlowAverage, PlanNumber, StageParts, SumsSource
-from actors.steps.core.arrays import same_squares
-from actors.steps.core.fault_record import REMEMBERED_ROUNDS, Fault
-from actors.steps.core.founders import founders_among
-from actors.steps.core.step_state import StepContext
 from actors.steps.large_mesh.grid import Grid, flowing_grid_of, grid_weights, seated
 from actors.steps.open_run.flowing.codec_sums import (
     boundaries_agree,
@@ -31,11 +28,14 @@ from actors.steps.open_run.flowing.ledger import trace_of
 from actors.steps.open_run.flowing.memory import FlowMemory, RunningAverage
 from actors.steps.open_run.flowing.sharing import Sharing, able_to_add, learn_site_rates, sharing_of, sites_in
 from actors.steps.open_run.trust.judge import enter_fault, hear, is_confirmed, is_corroborated, is_heard
-from actors.steps.planning.member_reports import MemberReports
-from actors.steps.planning.signed_averages import SIGNED_TWO, disproved
-from actors.steps.rounds.shared.averages import MAX_STALLS, RoundAverages, is_too_large
-from actors.steps.schema.packed_work import PackedWork, to_bitmap
-from actors.steps.state_transfer.messages import StateMismatch
+from actors.steps.pipeline.member_reports import MemberReports
+from actors.steps.recovery.transfer_messages import StateMismatch
+from actors.steps.rounds.averages import MAX_STALLS, RoundAverages, is_too_large
+from actors.steps.rounds.signed_averages import SIGNED_TWO, disproved
+from actors.steps.shared.arrays import same_squares
+from actors.steps.shared.faults import REMEMBERED_ROUNDS, Fault
+from actors.steps.shared.founders import founders_among
+from actors.steps.shared.step_state import StepContext
 
 MAX_BEHIND = 0.25
 """The share of a stage's parts that may be given up so that its average need not go far back."""

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 
 from actors.run_events.flow import MicrobatchesDropped
 from actors.steps.consensus.committed_view import Route
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
 from actors.steps.open_run.flowing.pace import MOST_SPOILT, culprits, spoiler
 from actors.steps.open_run.flowing.standings import EXCUSED
 from actors.steps.open_run.trust.judge import enter_fault, is_charged
 from actors.steps.open_run.trust.validations import Validations
-from actors.steps.planning.member_reports import MemberReports
-from actors.steps.rounds.shared.planner import Key
+from actors.steps.pipeline.member_reports import MemberReports
+from actors.steps.rounds.planner import Key
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
 
 LATE_STEPS = 2
 """A member that alone holds up this many steps of a round has a fault. After the first, it had less work already."""

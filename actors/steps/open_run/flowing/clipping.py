@@ -17,7 +17,7 @@ import numpy as np
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkRole, SliceOut
 from actors.steps.averaging.formats import ScaledFormat
 from actors.steps.averaging.ownership import owner_of
-from actors.steps.core.arrays import Chunk, Float32, squares_by_rows, sum_of_squares
+from actors.steps.shared.arrays import Chunk, Float32, squares_by_rows, sum_of_squares
 
 SUBSTANTIAL = 0.25
 """Parts with less than this share of the mean work are clipped, but do not set the median. A replica that has come at

@@ -16,13 +16,13 @@ import numpy as np
 
 from actors.steps.averaging.formats import format_of_step
 from actors.steps.consensus.planned_route import SumsSource
-from actors.steps.core.arrays import Float32, KeptGradient, average_digest, digest, largest_chunk
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.shard_jobs import Tensors
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.messages import CodecSums, CodecSumsRequest
-from actors.steps.rounds.shared.part_rules import CompletedAverage, Replica
-from actors.steps.state_transfer.chunk_fetch import Chunking
+from actors.steps.recovery.chunk_fetch import Chunking
+from actors.steps.rounds.part_rules import CompletedAverage, Replica
+from actors.steps.shared.arrays import Float32, KeptGradient, average_digest, digest, largest_chunk
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.shard_jobs import Tensors
+from actors.steps.shared.step_state import StepContext
 from sharding.codecs.formats import may_learn_sums
 from sharding.codecs.gradient_layout import GradientLayout
 

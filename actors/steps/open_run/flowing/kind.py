@@ -7,10 +7,7 @@ from functools import cached_property
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, StartAveraging
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.step_state import StepContext
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.leadership.leader import Leader
+from actors.steps.member.leader import Leader
 from actors.steps.open_run.flowing.averages import FlowAverages
 from actors.steps.open_run.flowing.ledger import is_among
 from actors.steps.open_run.flowing.memory import FlowMemory
@@ -19,13 +16,16 @@ from actors.steps.open_run.flowing.part_rules import FlowPartRules
 from actors.steps.open_run.flowing.phases import FlowAveragePhase, FlowSlot, FlowWorkPhase
 from actors.steps.open_run.flowing.planner import FlowPlanner
 from actors.steps.open_run.flowing.work import FlowWork
-from actors.steps.planning.member_reports import MemberReports
-from actors.steps.rounds.shared.kind import RoundKind
-from actors.steps.rounds.shared.leader_phase import LeaderPhase, Phase
-from actors.steps.rounds.shared.led_slot import LedSlot
-from actors.steps.rounds.shared.part_rules import PartRules, Replica
-from actors.steps.rounds.shared.work import RoundWork, Worker
-from actors.steps.view_change.admission_queue import AdmissionQueue
+from actors.steps.pipeline.member_reports import MemberReports
+from actors.steps.recovery.admission_queue import AdmissionQueue
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.rounds.kind import RoundKind
+from actors.steps.rounds.led_slot import LedSlot
+from actors.steps.rounds.part_rules import PartRules, Replica
+from actors.steps.rounds.phases import LeaderPhase, Phase
+from actors.steps.rounds.work import RoundWork, Worker
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.step_state import StepContext
 
 
 class FlowingRounds(RoundKind):

@@ -13,13 +13,13 @@ import numpy as np
 from actors.steps.consensus.commit_record import AveragedChunks, RoundTrace, Timing
 from actors.steps.consensus.committed_view import Route, Voter
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.packed_work import PackedWork, has_bit
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.consensus.proof import Work
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.messages import PassLog
-from actors.steps.schema.packed_work import PackedWork, has_bit
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
 
 
 @dataclass

@@ -12,12 +12,6 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.planned_route import Attempt, PlannedRoute, PlanNumber, SumsSource
-from actors.steps.core.fault_record import LONGEST_HOLD, REMEMBERED_ROUNDS, Fault
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message
-from actors.steps.core.setup import is_due
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.ledger import RoundLedger
 from actors.steps.open_run.flowing.link_shares import SiteLoad, SiteRates
 from actors.steps.open_run.flowing.messages import PassLog, SumFault, SumsRefused
@@ -26,7 +20,13 @@ from actors.steps.open_run.flowing.route_losses import RouteLosses
 from actors.steps.open_run.flowing.standings import Standings
 from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK, MBIT
 from actors.steps.open_run.trust.judge import enter_fault, tell
-from actors.steps.view_change.rebalance import Worker, crossings, link_of
+from actors.steps.recovery.rebalance import Worker, crossings, link_of
+from actors.steps.shared.faults import LONGEST_HOLD, REMEMBERED_ROUNDS, Fault
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.setup import is_due
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
 
 AT_PACE = 1.5
 """A downlink that would have carried up to this many parts during an average has been busy with it throughout."""

@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from actors.steps.averaging.messages import RequestedChunk
 from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.schema.message import Channel, StepMessage
+from actors.steps.consensus.schema import Channel, StepMessage
 
 
 @dataclass(frozen=True)

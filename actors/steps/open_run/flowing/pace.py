@@ -7,8 +7,8 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
 from statistics import median
 
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.timers import FIRST, MAX_DOUBLINGS
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.timers import FIRST, MAX_DOUBLINGS
 
 SAMPLES = 1024
 """The newest microbatches whose times give the pace, if two steps have that many."""

@@ -17,16 +17,16 @@ from actors.steps.averaging.formats import AverageFormat
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.core.arrays import Chunk, Float32
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import on_timer
-from actors.steps.core.step_state import StepContext
 from actors.steps.large_mesh.grid import flowing_grid_of, seated
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, typical_size
 from actors.steps.open_run.flowing.codec_sums import CodecSumsTransfer, hands_on_sums, sketches_of
 from actors.steps.open_run.flowing.messages import SlicesLate, SumFault, SumsRefused
 from actors.steps.open_run.flowing.sum_checks import CheckedAttempt, SumChecks
-from actors.steps.rounds.shared.part_rules import CompletedAverage, PartRules, Refusal, Replica
+from actors.steps.rounds.part_rules import CompletedAverage, PartRules, Refusal, Replica
+from actors.steps.shared.arrays import Chunk, Float32
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import on_timer
+from actors.steps.shared.step_state import StepContext
 from sharding.codecs.gradient_layout import GradientLayout
 
 LAG = 3.0

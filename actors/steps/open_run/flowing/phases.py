@@ -8,18 +8,18 @@ from collections.abc import Collection
 from actors.run_events.flow import RoundReopened
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.founders import founders_among
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.open_run.flowing.averages import FlowAverages
 from actors.steps.open_run.flowing.messages import PassLog, SlicesLate
 from actors.steps.open_run.flowing.planner import FlowPlanner
 from actors.steps.open_run.flowing.route_losses import RoutedLoss
 from actors.steps.open_run.trust.judge import enter_fault, is_heard
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
-from actors.steps.rounds.shared.leader_phase import BaseAveragePhase, BaseWorkPhase, LeaderPhase
-from actors.steps.rounds.shared.led_slot import LedSlot, PauseReason
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.rounds.led_slot import LedSlot, PauseReason
+from actors.steps.rounds.phases import BaseAveragePhase, BaseWorkPhase, LeaderPhase
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.founders import founders_among
+from actors.steps.shared.shard_jobs import Purpose
 
 CHECK_HEARTBEATS = 0.25
 """Deadlines are looked at this often."""

@@ -16,22 +16,22 @@ from itertools import pairwise
 from actors.run_events.flow import ValidationSkipped
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan
+from actors.steps.consensus.packed_work import added_bytes, to_bitmap
 from actors.steps.consensus.planned_route import FlowState, PlannedRoute, PlanNumber
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.founders import founders_among
-from actors.steps.core.route_choice import connected, find_route
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.stage_assignment import memory_limits, stage_time, trip_times
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.blame import Blame
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
 from actors.steps.open_run.trust.speeds import learn_speeds, note_trip
 from actors.steps.open_run.trust.validations import Validations
+from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone
 from actors.steps.pipeline.schedules import HOLDER_IN_FLIGHT
-from actors.steps.planning.member_reports import MemberReports
-from actors.steps.rounds.shared.planner import FULL, SURELY_FITS, Key, RoundPlanner
-from actors.steps.schema.packed_work import added_bytes, to_bitmap
+from actors.steps.rounds.planner import FULL, SURELY_FITS, Key, RoundPlanner
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.founders import founders_among
+from actors.steps.shared.route_choice import connected, find_route
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.stage_assignment import memory_limits, stage_time, trip_times
+from actors.steps.shared.step_state import StepContext
 
 QUEUED = 1.5
 """Origins are given this many times what they may have in flight, so that they never wait for a plan. With more, a

@@ -7,8 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 
-from actors.steps.core.founders import founders_among, site_of
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.link_shares import (
     DOWN,
     OVERRATED,
@@ -23,6 +21,8 @@ from actors.steps.open_run.flowing.link_shares import (
 )
 from actors.steps.open_run.flowing.memory import FlowMemory, RunningAverage
 from actors.steps.open_run.flowing.useful_uplink import LAB_UPLINK
+from actors.steps.shared.founders import founders_among, site_of
+from actors.steps.shared.step_state import StepContext
 
 DOWNLINK_MARGIN = 1.1
 """A home may have measured the pace of its senders instead of its downlink. With this margin, its share can grow."""

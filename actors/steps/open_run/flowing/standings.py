@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
 
 from actors.steps.consensus.leader_messages import ReadyToCommit
-from actors.steps.core.fault_record import USUAL_ROUNDS, Fault
-from actors.steps.core.measured_speeds import SLOWEST_UPLINK
-from actors.steps.core.stage_assignment import serving
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.useful_uplink import MEASURING_ERROR, Offer, needed_uplink
+from actors.steps.shared.faults import USUAL_ROUNDS, Fault
+from actors.steps.shared.measured_speeds import SLOWEST_UPLINK
+from actors.steps.shared.stage_assignment import serving
+from actors.steps.shared.step_state import StepContext
 
 SHARPEST_CUT = 0.1
 LEAST_TRUST = 0.02

@@ -15,12 +15,12 @@ import numpy as np
 
 from actors.steps.averaging.formats import AverageFormat
 from actors.steps.consensus.planned_route import PlanNumber
-from actors.steps.core.arrays import Chunk, Float32, digest, vector_norm
-from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.shard_jobs import Tensors
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.clipping import ClippedAllReduce, CountedParts, clipped_sum, with_bounded_sums
 from actors.steps.open_run.flowing.messages import SumFault, SumsRefused, SumTerm, TermsRequest
+from actors.steps.shared.arrays import Chunk, Float32, digest, vector_norm
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.shard_jobs import Tensors
+from actors.steps.shared.step_state import StepContext
 
 EARLY = 4
 """Of each owner, one of this many first chunks is checked, and one of the others. A machine that is always wrong then

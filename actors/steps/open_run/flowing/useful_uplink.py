@@ -11,8 +11,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from actors.steps.core.measured_speeds import FASTEST_UPLINK
-from actors.steps.core.setup import StepSetup
+from actors.steps.shared.measured_speeds import FASTEST_UPLINK
+from actors.steps.shared.setup import StepSetup
 
 MBIT = 125e3
 """Bytes/s."""

@@ -13,20 +13,20 @@ from dataclasses import dataclass, field, replace
 
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import StartAveraging
+from actors.steps.consensus.packed_work import has_bit
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.proof import Work, seen_work
-from actors.steps.core.effects import Discard
-from actors.steps.core.events import Computed
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import on_timer
-from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.flowing.ledger import is_among
 from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.pipeline.messages import Forward, MicrobatchDone
 from actors.steps.pipeline.schedules import SCHEDULES, PipelineSchedule
-from actors.steps.rounds.shared.work import PROBE_GROWTH, RoundWork, Worker
-from actors.steps.schema.packed_work import has_bit
+from actors.steps.rounds.work import PROBE_GROWTH, RoundWork, Worker
+from actors.steps.shared.effects import Discard
+from actors.steps.shared.events import Computed
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import on_timer
+from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind, Purpose
+from actors.steps.shared.step_state import StepContext
 
 # The leader hears of a speed that has changed by the first factor after the step, and by the second at once.
 NOTABLE_CHANGE = 1.03

@@ -25,14 +25,14 @@ from dataclasses import replace
 from actors.run_events.flow import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import public_name
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.founders import counts_against, is_contributor
-from actors.steps.core.measured_speeds import SLOWEST_UPLINK
-from actors.steps.core.policies import LinkPolicy
-from actors.steps.core.route_choice import Unreachable, find_route
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.open_run.trust.state import state_of
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.founders import counts_against, is_contributor
+from actors.steps.shared.measured_speeds import SLOWEST_UPLINK
+from actors.steps.shared.policies import LinkPolicy
+from actors.steps.shared.route_choice import Unreachable, find_route
+from actors.steps.shared.step_state import StepContext
 
 FEWEST_WITNESSES = 2
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.steps.schema.message import Message
+from actors.steps.consensus.schema import Message
 
 
 @dataclass(frozen=True)

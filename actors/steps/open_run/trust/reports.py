@@ -15,12 +15,12 @@ from statistics import fmean, median_low
 from actors.steps.averaging.ownership import sent_vectors
 from actors.steps.consensus.commit_record import WAITS, WORK, StepProfile, Traffic
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.founders import founders_among
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.trust.judge import enter_fault
 from actors.steps.open_run.trust.speeds import FAR, FEWEST_PEERS, recorded_speeds
-from actors.steps.planning.commit_proposal import MAX_COUNT
+from actors.steps.rounds.commit_proposal import MAX_COUNT
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.founders import founders_among
+from actors.steps.shared.step_state import StepContext
 
 OTHER_STAGE = 4.0
 """Where only founders of other stages are witnesses, a figure may differ from theirs by this factor."""

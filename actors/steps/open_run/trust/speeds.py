@@ -14,11 +14,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean, median_low
 
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.stage_assignment import QUEUEING
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.trust.judge import enter_fault
 from actors.steps.open_run.trust.state import MAX_LEAD, SpeedEvidence, SpeedLimit, Trip, state_of
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.stage_assignment import QUEUEING
+from actors.steps.shared.step_state import StepContext
 
 FAR = 32.0
 """A claim is far from a figure if they differ by this factor."""

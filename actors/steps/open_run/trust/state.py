@@ -6,9 +6,9 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.policies import TrustPolicy
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.policies import TrustPolicy
+from actors.steps.shared.step_state import StepContext
 
 
 class OpenRunState(TrustPolicy):

@@ -18,11 +18,11 @@ from statistics import median_high
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.policies import ValidationPolicy
-from actors.steps.core.step_state import StepContext
 from actors.steps.open_run.trust.judge import FEWEST_WITNESSES, enter_fault
 from actors.steps.open_run.trust.state import ValidationResult, state_of
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.policies import ValidationPolicy
+from actors.steps.shared.step_state import StepContext
 
 # Two losses agree within the first share of them. Beyond the second, no rounding and no codec explains the difference.
 AGREEING = 0.005

@@ -11,7 +11,7 @@ from actors.inference.accounting.messages import KeysSigned, TallySigned
 from actors.inference.accounting.own_tallies import OTHER_KEYS, OwnTallies
 from actors.inference.accounting.vocabulary_transfer import ANSWER_S
 from actors.inference.serving.requests import Ending, RouteEnded
-from actors.steps.core.events import PeerUp, Received, Tick
+from actors.steps.shared.events import PeerUp, Received, Tick
 
 FOUNDERS, GUESTS = ("f1", "f2"), ("g1", "g2", "g3")
 ENDED = RouteEnded("g3", 1, "alice", 0, ("g1", "g2"), -1, 10, 0, 5, Ending.FINISHED)

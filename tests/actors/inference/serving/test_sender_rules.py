@@ -22,7 +22,7 @@ from actors.inference.serving.messages import (
 from actors.inference.serving.requests import Ending, Request
 from actors.interface.serve_config import ServeConfig
 from actors.messaging.tensor_admission import TensorAdmission
-from actors.steps.core.events import Received
+from actors.steps.shared.events import Received
 from actors.transport.wire.values import TensorSpec
 from sharding.sampling.rule import SamplingRule
 from tests.actors.inference.serving.world import VOCAB, World, expected

@@ -17,7 +17,7 @@ from actors.inference.serving.protocol import ServingProtocol
 from actors.inference.serving.requests import RouteEnded
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.committed_view import CommittedView, Voter
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from sharding.generation.batch import BLOCK, NO_TOKEN, BatchResult, blocks_for
 from sharding.sampling.rule import Score
 

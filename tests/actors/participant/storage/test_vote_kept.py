@@ -17,7 +17,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accept, Accepted, Decided, DecisionRequest, Prepare
 from actors.steps.consensus.proof import Proof
-from actors.steps.core.effects import Send
+from actors.steps.shared.effects import Send
 from checkpoint.storage import atomic_file
 from tests.worlds.steps.world import StepWorld
 

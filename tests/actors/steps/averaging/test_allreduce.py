@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from actors.steps.averaging.allreduce import AllReduce
-from actors.steps.core import arrays
+from actors.steps.shared import arrays
 
 
 @pytest.mark.parametrize(("replicas", "length"), [(1, 5), (2, 1), (2, 1000), (3, 1001), (4, 50), (5, 3)])

@@ -10,12 +10,12 @@ import pytest
 from actors.steps.averaging import allreduce, formats
 from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
-from actors.steps.core import arrays
-from actors.steps.core.arrays import SMALLEST_OFFLOADED, same_squares, sum_of_squares
-from actors.steps.core.effects import GiveWay, Offload, Send
-from actors.steps.core.events import OffloadDone, Resumed
+from actors.steps.rounds import part_rules as part_rules
 from actors.steps.rounds.replica_round import ReplicaRound
-from actors.steps.rounds.shared import part_rules as part_rules
+from actors.steps.shared import arrays
+from actors.steps.shared.arrays import SMALLEST_OFFLOADED, same_squares, sum_of_squares
+from actors.steps.shared.effects import GiveWay, Offload, Send
+from actors.steps.shared.events import OffloadDone, Resumed
 from sharding.config import AveragingConfig
 from tests.actors.steps.averaging.test_replica_round import GATHER, MINE, SCATTER, order, piece, receive
 from tests.actors.steps.support.parts import STEP, clear, context, vector, wanted

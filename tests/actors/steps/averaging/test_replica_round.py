@@ -9,13 +9,13 @@ import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
-from actors.steps.core import arrays
-from actors.steps.core.arrays import Float32
-from actors.steps.core.effects import ExportGradient, GiveWay, Send
-from actors.steps.core.events import Resumed
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.step_state import StepContext
 from actors.steps.rounds.replica_round import MAX_AT_ONCE, ReplicaRound
+from actors.steps.shared import arrays
+from actors.steps.shared.arrays import Float32
+from actors.steps.shared.effects import ExportGradient, GiveWay, Send
+from actors.steps.shared.events import Resumed
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.support.parts import STEP, clear, context, hash_of_average, vector, wanted
 
 SCATTER, GATHER = AllReducePhase.SCATTER, AllReducePhase.GATHER

@@ -13,7 +13,7 @@ from actors.steps.averaging.in_process import sum_of_replicas
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owned_shares, owner_of, sent_vectors, weights_for
 from actors.steps.averaging.rounding import BLOCK, GROUP, decode, encode, encoded_size
-from actors.steps.core.arrays import digest
+from actors.steps.shared.arrays import digest
 from sharding.codecs.gradient_layout import GradientLayout
 
 LAYOUT = GradientLayout(((50, 100), (1, 100), (1, 7000), (1, 3), (1, 640)), sums=300)

@@ -7,7 +7,7 @@ import pytest
 
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.core.arrays import CHUNK, Float32, chunk_size
+from actors.steps.shared.arrays import CHUNK, Float32, chunk_size
 
 SCATTER, GATHER = AllReducePhase.SCATTER, AllReducePhase.GATHER
 

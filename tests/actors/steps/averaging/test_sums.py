@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.core.arrays import Float32
+from actors.steps.shared.arrays import Float32
 
 GROUP = ("a", "b", "c")
 

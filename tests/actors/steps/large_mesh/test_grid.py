@@ -11,8 +11,8 @@ import pytest
 from actors.steps.averaging.allreduce import WINDOW, AllReduce
 from actors.steps.averaging.formats import average_format
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.core import arrays
 from actors.steps.large_mesh.grid import grid_for, grid_weights, with_left_over
+from actors.steps.shared import arrays
 from sharding.codecs.gradient_layout import GradientLayout
 
 

@@ -6,24 +6,24 @@ from dataclasses import replace
 from typing import Any
 
 from actors.steps.consensus.leader_messages import ReportUpdate, StartAveraging
-from actors.steps.core import effects
-from actors.steps.core.events import Event, Received
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part
-from actors.steps.core.step_state import StepContext
 from actors.steps.dispatcher import Dispatcher
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.durability.local_snapshots import LocalSnapshots
-from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection, Quorum
 from actors.steps.member.joiner_check import JoinerCheck
+from actors.steps.member.leader import Leader
+from actors.steps.member.leader_election import LeaderElection, Quorum
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.stage_state import StageState
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.recovery.fetcher import StateFetcher
+from actors.steps.recovery.local_snapshots import LocalSnapshots
+from actors.steps.recovery.provider import StateProvider
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.state_transfer.fetcher import StateFetcher
-from actors.steps.state_transfer.provider import StateProvider
+from actors.steps.shared import effects
+from actors.steps.shared.events import Event, Received
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part
+from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.support.parts import STEP, clear, context, mail, vector, wanted
 
 NEXT = STEP + 1

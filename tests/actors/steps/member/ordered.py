@@ -8,16 +8,16 @@ from typing import Any
 from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReportUpdate, StartAveraging
 from actors.steps.consensus.planned_route import RouteTable
-from actors.steps.core.events import GradientExported
 from actors.steps.dispatcher import Dispatcher
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.leadership.leader import Leader
-from actors.steps.leadership.leader_election import LeaderElection, Quorum
+from actors.steps.member.leader import Leader
+from actors.steps.member.leader_election import LeaderElection, Quorum
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared.events import GradientExported
 from tests.actors.steps.support.parts import PLAN, STEP, context, mail, vector
 
 SLOT, LEADER = 9, "s1b"

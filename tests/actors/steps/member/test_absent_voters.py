@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.steps.consensus.messages import Decided
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from tests.actors.steps.support.builders import Desk, decision_of, voters
 
 ABC = voters(a=0, b=0, c=1)

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from actors.messaging.registry import build_registry
+from actors.steps.consensus import schema as size
 from actors.steps.consensus.messages import Decided, DecisionRequest
 from actors.steps.consensus.proof import MAX_KEPT_BYTES
-from actors.steps.core.effects import Committed
-from actors.steps.schema import message as size
+from actors.steps.shared.effects import Committed
 from actors.transport.wire import fields, schema
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of, sent, voters
 from tests.actors.steps.support.signatures import proof_by

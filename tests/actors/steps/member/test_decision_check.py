@@ -11,7 +11,7 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Decided, DecisionRequest
 from actors.steps.consensus.proof import MAX_RECENT, MAX_VIEW_CHANGES, Proof, ProvenDecision
-from actors.steps.core.effects import Committed
+from actors.steps.shared.effects import Committed
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of, reported, sent, voters
 from tests.actors.steps.support.signatures import proof_by, proofs_of
 

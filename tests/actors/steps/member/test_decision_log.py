@@ -14,10 +14,10 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.consensus.messages import Accept, Accepted, Decided, Prepare, Promise
 from actors.steps.consensus.planned_route import RouteTable
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
-from actors.steps.state_transfer.messages import StateOffer, StateRequest
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.transfer_messages import StateOffer, StateRequest
+from actors.steps.shared import effects, events
+from actors.steps.shared.shard_jobs import Purpose
 from tests.actors.steps.support.builders import (
     Desk,
     commit_of,

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from actors.steps.core import effects
-from actors.steps.core.events import Interrupted
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
-from actors.steps.durability.messages import HandingOver
 from actors.steps.member.departure import PASSES_S, STEP_S, Handover
+from actors.steps.recovery.checkpoint_messages import HandingOver
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.shared import effects
+from actors.steps.shared.events import Interrupted
 from tests.actors.steps.support import parts
 
 

@@ -8,11 +8,11 @@ import pytest
 
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReadyToCommit, ResendOrder, StartAveraging
 from actors.steps.consensus.planned_route import SlowLink
-from actors.steps.core.effects import Discard, ExportGradient
-from actors.steps.core.events import Received
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.step_state import PendingUpdate
 from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.shared.effects import Discard, ExportGradient
+from actors.steps.shared.events import Received
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import PendingUpdate
 from tests.actors.steps.member.ordered import EXPORTED, LEADER, SLOT, Follower, average, plan
 from tests.actors.steps.support.parts import PLAN, STEP, finish, forward, jobs, mail, vector, voters, wanted, way
 

@@ -11,7 +11,7 @@ from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.evidence import SignedSum
 from actors.steps.member.acceptor import ProposalCheck
-from actors.steps.planning.signed_averages import sign_average, statement
+from actors.steps.rounds.signed_averages import sign_average, statement
 from tests.actors.steps.support.builders import (
     commit_of,
     commit_record,

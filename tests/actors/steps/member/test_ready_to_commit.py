@@ -8,8 +8,8 @@ import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import Heartbeat, ReadyToCommit
-from actors.steps.core.effects import Discard, ExportGradient
-from actors.steps.core.events import GradientExported
+from actors.steps.shared.effects import Discard, ExportGradient
+from actors.steps.shared.events import GradientExported
 from tests.actors.steps.member.ordered import EXPORTED, LEADER, SLOT, TRAFFIC, Follower, average
 from tests.actors.steps.support.parts import STEP, clear, hash_of_average, mail, vector, wanted
 

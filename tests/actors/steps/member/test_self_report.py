@@ -17,8 +17,8 @@ from actors.steps.consensus.membership_messages import (
     StateAttestation,
 )
 from actors.steps.consensus.messages import Decided, DecisionRequest, Prepare, Promise
-from actors.steps.core import effects, events
-from actors.steps.state_transfer.messages import StateMismatch
+from actors.steps.recovery.transfer_messages import StateMismatch
+from actors.steps.shared import effects, events
 from tests.actors.steps.support.builders import CONFIG, Desk, decision_of, join_of, notes, plan_of, sent, voters
 
 ABC = voters(a=0, b=0, c=1)

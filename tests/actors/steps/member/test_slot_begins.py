@@ -10,7 +10,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReadyToCommit, ReportUpdate, StartAveraging
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.messages import Decided, Prepare
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of, notes, plan_of, sent, voters
 
 ABC = voters(a=0, b=0, c=0)

@@ -9,18 +9,8 @@ import pytest
 from actors.steps.consensus.decision import UnusableCheckpoint
 from actors.steps.consensus.membership_messages import AdmissionRequest, StateAttestation
 from actors.steps.consensus.paxos import PaxosInstance
-from actors.steps.core import effects
-from actors.steps.core.events import (
-    Applied,
-    CheckpointUnusable,
-    ShardsLost,
-    ShardsReady,
-    SnapshotsListed,
-    StateLoaded,
-    StateRestored,
-)
-from actors.steps.durability.messages import PartWritten
-from actors.steps.state_transfer.messages import (
+from actors.steps.recovery.checkpoint_messages import PartWritten
+from actors.steps.recovery.transfer_messages import (
     ChunkRequest,
     ChunkUnavailable,
     StateChunk,
@@ -29,9 +19,19 @@ from actors.steps.state_transfer.messages import (
     StateRequest,
     TransferKind,
 )
-from tests.actors.steps.durability.saver import record
+from actors.steps.shared import effects
+from actors.steps.shared.events import (
+    Applied,
+    CheckpointUnusable,
+    ShardsLost,
+    ShardsReady,
+    SnapshotsListed,
+    StateLoaded,
+    StateRestored,
+)
 from tests.actors.steps.member.holder import NEXT, Holder, applies
-from tests.actors.steps.state_transfer.giving import STATE, average_offer, exported, give, state_offer, update
+from tests.actors.steps.recovery.giving import STATE, average_offer, exported, give, state_offer, update
+from tests.actors.steps.recovery.saver import record
 from tests.actors.steps.support.parts import STEP, clear, forward, jobs, mail, notes, wanted, way
 
 READY = ShardsReady("built", 10, True, gradient_length=3, state_length=5)

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from actors.steps.consensus.timeline import Returns
-from actors.steps.core import effects
-from actors.steps.core.events import ShardsLost
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.state_transfer.messages import ChunkRequest, ChunkUnavailable, StateRequest, TransferKind
+from actors.steps.recovery.transfer_messages import ChunkRequest, ChunkUnavailable, StateRequest, TransferKind
+from actors.steps.shared import effects
+from actors.steps.shared.events import ShardsLost
+from actors.steps.shared.hooks import DecisionChange
 from tests.actors.steps.member.holder import Holder
-from tests.actors.steps.state_transfer.giving import average_offer, give, update
+from tests.actors.steps.recovery.giving import average_offer, give, update
 from tests.actors.steps.support.parts import STEP, clear, mail, notes, wanted
 
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.shard_jobs import Purpose, TokensOf
-from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, MicrobatchLate, PipelineDone
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.shard_jobs import Purpose, TokensOf
+from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.support.parts import STEP, clear, context, follow, mail, notes, way
 
 TRAIN, VALIDATE = Purpose.TRAIN, Purpose.VALIDATE

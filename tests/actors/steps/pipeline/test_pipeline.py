@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.effects import Compute, Send
-from actors.steps.core.events import Computed
-from actors.steps.core.route_choice import RouteChoice
-from actors.steps.core.shard_jobs import Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, PipelineDone
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared.effects import Compute, Send
+from actors.steps.shared.events import Computed
+from actors.steps.shared.route_choice import RouteChoice
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.support.parts import PLAN, context, follow
 
 LAYOUT = (2, 2, 2)

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from actors.steps.core.effects import Compute, Discard, Send
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, PipelineDone
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared.effects import Compute, Discard, Send
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
+from actors.steps.shared.step_state import StepContext
 from sharding.train_config import ScheduleName
 from tests.actors.steps.support.parts import STEP, clear, context, finish, follow, forward, jobs, mail, way
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
-from actors.steps.core.shard_jobs import JobKind, Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchLate
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared.shard_jobs import JobKind, Purpose
+from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.support.parts import PLAN, STEP, clear, context, finish, follow, forward, jobs, mail, notes, way
 
 INDEX = 4

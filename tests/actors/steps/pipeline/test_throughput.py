@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared.step_state import StepContext
 from tests.actors.steps.support.parts import STEP, context, finish, follow, forward, jobs, way
 
 ROUTE = way("s0a", "s1a")

@@ -20,16 +20,16 @@ from actors.steps.consensus.membership_messages import AdmissionRequest, StageRe
 from actors.steps.consensus.messages import Decided, Promise
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, RouteTable
-from actors.steps.core import effects, events
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.shard_jobs import JobKind, Purpose
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.extension import extensions_of
+from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone
-from actors.steps.planning.member_reports import MemberReports
 from actors.steps.protocol import StepProtocol
-from actors.steps.view_change.admission_queue import AdmissionQueue
+from actors.steps.recovery.admission_queue import AdmissionQueue
+from actors.steps.shared import effects, events
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.shard_jobs import JobKind, Purpose
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.timers import AdaptiveTimeouts
 from tests.actors.steps.support.signatures import PeerSignatures, as_sent, proofs_of
 
 M = TypeVar("M")

@@ -11,18 +11,18 @@ from actors.steps.consensus.committed_view import Route, Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
-from actors.steps.core import effects
-from actors.steps.core.arrays import Float32, average_digest, chunk_size
-from actors.steps.core.events import Computed
-from actors.steps.core.setup import StepSetup
-from actors.steps.core.shard_jobs import Job, Purpose
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.extension import extensions_of
 from actors.steps.pipeline.messages import Forward
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
+from actors.steps.recovery.chunk_fetch import Chunking
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.state_transfer.chunk_fetch import Chunking
+from actors.steps.shared import effects
+from actors.steps.shared.arrays import Float32, average_digest, chunk_size
+from actors.steps.shared.events import Computed
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.shard_jobs import Job, Purpose
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.timers import AdaptiveTimeouts
 from tests.actors.steps.support.signatures import proofs_of
 
 FLOOR, BEAT = 2.0, 1.0

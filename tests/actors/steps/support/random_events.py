@@ -14,8 +14,8 @@ import numpy as np
 from actors.messaging.registry import message_classes
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.membership_messages import Abort
-from actors.steps.core import events
-from actors.steps.state_transfer.chunk_fetch import ChunksInMemory
+from actors.steps.recovery.chunk_fetch import ChunksInMemory
+from actors.steps.shared import events
 from tests.actors.steps.support.builders import CONFIG, Desk, commit_of, decision_of, lead, report_of, voters
 
 MEMBERS = voters(a=0, b=0, c=1, d=1)

@@ -9,8 +9,8 @@ from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted, Decided
 from actors.steps.consensus.proof import DecisionProofs, Proof
-from actors.steps.core.events import Received
-from actors.steps.core.step_state import StepContext
+from actors.steps.shared.events import Received
+from actors.steps.shared.step_state import StepContext
 
 CONFIG = "same"
 """Hash of the settings that all participants share."""

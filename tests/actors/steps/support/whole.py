@@ -10,12 +10,12 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.leader_messages import Plan, StartAveraging
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core import effects
-from actors.steps.core.events import Applied, Event, GradientExported, PeerUp, ShardsReady, StateRestored
-from actors.steps.core.shard_jobs import Job, Purpose
-from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
-from tests.actors.steps.durability.saver import record
+from actors.steps.shared import effects
+from actors.steps.shared.events import Applied, Event, GradientExported, PeerUp, ShardsReady, StateRestored
+from actors.steps.shared.shard_jobs import Job, Purpose
+from actors.steps.shared.step_state import StepContext
+from tests.actors.steps.recovery.saver import record
 from tests.actors.steps.support.parts import SETUP, STEP, decision, hash_of_average, vector, voters
 from tests.actors.steps.support.signatures import PeerSignatures, as_sent
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from actors.interface.fault_schedule import Lie
 from actors.steps.checks.messages import Dispute
-from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects
+from actors.steps.shared.setup import ConsensusConfig
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.home import Condition
 from orchestrator.testing.network import Quality

@@ -6,10 +6,10 @@ import pytest
 
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.paxos import PaxosInstance
-from actors.steps.core.effects import ApplyUpdate
 from actors.steps.member.plan_follower import PlanFollower
-from actors.steps.planning.member_reports import CountedMicrobatches
-from actors.steps.rounds.exact.planner import Planner
+from actors.steps.pipeline.member_reports import CountedMicrobatches
+from actors.steps.rounds.exact_planner import Planner
+from actors.steps.shared.effects import ApplyUpdate
 from tests.actors.steps.traces.player import play
 
 FOLDER = Path(__file__).parent

@@ -13,16 +13,16 @@ from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as paxos
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.planned_route import ORIGIN
-from actors.steps.core import effects
-from actors.steps.core.shard_jobs import Job, JobKind
-from actors.steps.core.step_state import StepContext
-from actors.steps.core.verdict import differs
-from actors.steps.durability import messages as saving
 from actors.steps.open_run.flowing import messages as open_run
 from actors.steps.open_run.flowing.messages import SlicesLate
 from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.pipeline import messages as pipeline
-from actors.steps.state_transfer import messages as transfer
+from actors.steps.recovery import checkpoint_messages as saving
+from actors.steps.recovery import transfer_messages as transfer
+from actors.steps.shared import effects
+from actors.steps.shared.shard_jobs import Job, JobKind
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import differs
 
 
 def listed(items: Iterable[object], nothing: str = "none") -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from tests.worlds.steps.storage import CheckpointEffect
 from tests.worlds.steps.world import StepWorld
 

@@ -1,7 +1,7 @@
 """Small open runs for `OpenRunWorld`, whose bytes and seconds are given instead of planned."""
 
-from actors.steps.core.setup import ConsensusConfig
 from actors.steps.open_run.flowing.useful_uplink import MBIT
+from actors.steps.shared.setup import ConsensusConfig
 from benchmarks.open.open_run import OpenRun, ShardSeconds, StageSizes
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant

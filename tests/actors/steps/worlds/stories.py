@@ -7,10 +7,10 @@ from typing import Any
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.messages import Accept, Decided, Prepare, Promise
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Forward
-from actors.steps.state_transfer.messages import StateRequest
+from actors.steps.recovery.transfer_messages import StateRequest
+from actors.steps.shared import effects, events
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from tests.worlds.steps.world import StepWorld

@@ -14,12 +14,12 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan, ReadyToCommit, ReportUpdate
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.consensus.messages import Accept, Prepare
-from actors.steps.core.effects import Send
-from actors.steps.core.events import Received
-from actors.steps.core.shard_jobs import Purpose, TokensOf
-from actors.steps.durability.messages import CheckpointAnnounced
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate
-from actors.steps.state_transfer.messages import StateMismatch
+from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced
+from actors.steps.recovery.transfer_messages import StateMismatch
+from actors.steps.shared.effects import Send
+from actors.steps.shared.events import Received
+from actors.steps.shared.shard_jobs import Purpose, TokensOf
 from orchestrator.testing.faults import WorldFault
 from tests.worlds.steps.world import StepWorld
 from tests.worlds.trace import Trace

@@ -15,11 +15,11 @@ from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.messages import Accusation, CheckRequest, CheckResult, Recorded, RecordRequest
 from actors.steps.checks.witness import Witness
-from actors.steps.core.effects import Send
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.verdict import signed
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared.effects import Send
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.verdict import signed
 from sharding.config import AveragingConfig
 from tests.effort import by_effort
 from tests.worlds.steps import exact_model, seeds

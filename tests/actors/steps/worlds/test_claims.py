@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 
 from actors.steps.consensus.leader_messages import ReadyToCommit, SpeedChanged
-from actors.steps.core import effects, events
-from actors.steps.core.fault_record import Fault
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Forward, MicrobatchDone
+from actors.steps.shared import effects, events
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.shard_jobs import Purpose
 from benchmarks.open.world import OpenRunWorld
 from sharding.config import AveragingConfig
 from tests.actors.steps.worlds.small_runs import CARD_FLOPS, home, small_run

@@ -14,8 +14,8 @@ from actors.steps.consensus.leader_messages import Heartbeat
 from actors.steps.consensus.membership_messages import Abort, RemoveVoters
 from actors.steps.consensus.messages import Accept, BallotRejected, Decided, Prepare
 from actors.steps.consensus.proof import Proof
-from actors.steps.core import events
-from actors.steps.core.effects import DecisionTaken, Send
+from actors.steps.shared import events
+from actors.steps.shared.effects import DecisionTaken, Send
 from orchestrator.artifacts.verification.proven_run import DecisionChain
 from orchestrator.cli.remove_voters import lost_voters
 from orchestrator.telemetry.terminal.mesh_map import vote_lines
@@ -52,7 +52,7 @@ def test_safety_holds_with_faults_losses_churn_and_liars():
 def test_counting_a_member_without_a_vote_is_caught(monkeypatch):
     monkeypatch.setattr(CommittedView, "has_vote", lambda view, peer: peer in view.peers)
     monkeypatch.setattr(CommittedView, "is_outside_committee", lambda view, peer: False)
-    monkeypatch.setattr("actors.steps.core.step_state.StepContext.send_voters", lambda at, one: at.send_members(one))
+    monkeypatch.setattr("actors.steps.shared.step_state.StepContext.send_voters", lambda at, one: at.send_members(one))
     with pytest.raises(Violation, match="committee"):
         committee_seeds.faults(0)
 

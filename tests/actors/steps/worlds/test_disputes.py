@@ -11,8 +11,8 @@ import pytest
 from actors.run_events.planning import MemberExcluded
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
-from actors.steps.core.arrays import digest
-from actors.steps.core.effects import ApplyUpdate, Notify, Send
+from actors.steps.shared.arrays import digest
+from actors.steps.shared.effects import ApplyUpdate, Notify, Send
 from sharding.train_config import LostStagePolicy
 from tests.worlds.steps.exact_model import NOISE
 from tests.worlds.steps.seeds import SETTLE_S

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from actors.steps.consensus.messages import Decided
-from actors.steps.core import effects, events, stage_assignment
-from actors.steps.core.step_state import StepContext
 from actors.steps.member.departure import Departure
-from actors.steps.planning.member_reports import MemberReports
+from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.shared import averages
-from actors.steps.state_transfer.fetcher import StateFetcher
-from actors.steps.view_change import rebalance, view_change
-from actors.steps.view_change.rebalance import best_move
+from actors.steps.recovery import rebalance, view_change
+from actors.steps.recovery.fetcher import StateFetcher
+from actors.steps.recovery.rebalance import best_move
+from actors.steps.rounds import averages
+from actors.steps.shared import effects, events, stage_assignment
+from actors.steps.shared.step_state import StepContext
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.home import Condition
 from tests.effort import by_effort

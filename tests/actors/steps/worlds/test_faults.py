@@ -10,12 +10,12 @@ import pytest
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.messages import Dispute
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
-from actors.steps.core import effects
-from actors.steps.core.fault_record import Fault, suspensions_in
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.open_run.flowing.messages import PassLog, SlicesLate
 from actors.steps.pipeline.messages import Forward, MicrobatchLate, NotFiniteReceived
+from actors.steps.shared import effects
+from actors.steps.shared.faults import Fault, suspensions_in
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.shard_jobs import Purpose
 from sharding.config import AveragingConfig
 from tests.worlds.steps.open_world import OpenStepWorld
 

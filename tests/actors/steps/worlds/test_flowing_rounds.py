@@ -8,12 +8,12 @@ import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.commit_record import Timing
-from actors.steps.core import effects, events
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.open_run.flowing.phases import FlowWorkPhase
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, NotFiniteReceived
+from actors.steps.shared import effects, events
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.shard_jobs import Purpose
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
 from tests.effort import some_seeds

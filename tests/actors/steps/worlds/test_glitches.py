@@ -8,13 +8,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from actors.steps.core import effects
-from actors.steps.core.events import Received
-from actors.steps.core.fault_record import FIRST_SUSPENSION, MAX_STRIKES
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.member.glitches import MAX_ACCUSED
 from actors.steps.pipeline.messages import Backward, Forward, Glitched, NotFiniteReceived
+from actors.steps.shared import effects
+from actors.steps.shared.events import Received
+from actors.steps.shared.faults import FIRST_SUSPENSION, MAX_STRIKES
+from actors.steps.shared.setup import ConsensusConfig
+from actors.steps.shared.shard_jobs import Purpose
 from sharding.config import AveragingConfig
 from tests.worlds.steps.flow_seeds import FlowWorld
 from tests.worlds.steps.open_world import OpenStepWorld

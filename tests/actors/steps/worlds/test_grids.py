@@ -11,7 +11,7 @@ import pytest
 from actors.run_events.planning import MemberExcluded
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import ReadyToCommit
-from actors.steps.core.effects import Notify, Send
+from actors.steps.shared.effects import Notify, Send
 from tests.actors.steps.worlds.test_disputes import other_sum
 from tests.effort import by_effort
 from tests.worlds.seeds import many

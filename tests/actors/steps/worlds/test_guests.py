@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.steps.core import events
+from actors.steps.shared import events
 from orchestrator.testing.faults import WorldFault
 from sharding.train_config import LostStagePolicy
 from tests.actors.steps.worlds.guests import GuestWorld

@@ -10,10 +10,10 @@ import pytest
 
 from actors.steps.checks.messages import CheckRequest
 from actors.steps.consensus.decision import Decision
-from actors.steps.core import effects
-from actors.steps.core.setup import ConsensusConfig, StepSetup
 from actors.steps.pipeline.messages import Forward
-from actors.steps.state_transfer.messages import ChunkRequest, StateChunk, StateOffer, StateRequest, TransferKind
+from actors.steps.recovery.transfer_messages import ChunkRequest, StateChunk, StateOffer, StateRequest, TransferKind
+from actors.steps.shared import effects
+from actors.steps.shared.setup import ConsensusConfig, StepSetup
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig, LayoutConfig
 from sharding.train_config import LostStagePolicy

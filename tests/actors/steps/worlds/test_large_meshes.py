@@ -9,12 +9,12 @@ import pytest
 
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, StartAveraging
 from actors.steps.consensus.membership_messages import Abort
-from actors.steps.core import effects, events
 from actors.steps.large_mesh.messages import Spread
 from actors.steps.large_mesh.paths import Paths
 from actors.steps.large_mesh.tree import tag_of
-from actors.steps.rounds.shared.cut_orders import routes_of
-from actors.steps.rounds.shared.leader_phase import LeaderPhase
+from actors.steps.rounds.cut_orders import routes_of
+from actors.steps.rounds.phases import LeaderPhase
+from actors.steps.shared import effects, events
 from tests.effort import by_effort
 from tests.worlds.committee.seeds import CommitteeWorld
 from tests.worlds.large import seeds as large

@@ -12,9 +12,9 @@ from actors.messaging.registry import build_registry
 from actors.messaging.send_queues import MAX_QUEUED_BYTES
 from actors.steps.averaging.allreduce import WINDOW
 from actors.steps.averaging.messages import GradientSlice
-from actors.steps.core import arrays, effects, events
-from actors.steps.state_transfer.chunk_fetch import Chunking, state_chunk_size
-from actors.steps.state_transfer.messages import StateOffer, TransferKind
+from actors.steps.recovery.chunk_fetch import Chunking, state_chunk_size
+from actors.steps.recovery.transfer_messages import StateOffer, TransferKind
+from actors.steps.shared import arrays, effects, events
 from orchestrator.testing.network import Quality
 from tests.worlds.steps.exact_model import LENGTH
 from tests.worlds.steps.world import StepWorld

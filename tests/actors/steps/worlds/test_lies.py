@@ -13,10 +13,10 @@ from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided, Promise
-from actors.steps.core.effects import Send
 from actors.steps.member.decision_log import DecisionCheck
 from actors.steps.member.departure import Departure
 from actors.steps.pipeline.messages import Forward
+from actors.steps.shared.effects import Send
 from tests.effort import by_effort
 from tests.worlds.lies import seeds
 from tests.worlds.lies.liar import Tampering

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from actors.steps.core.setup import ConsensusConfig
+from actors.steps.shared.setup import ConsensusConfig
 from sharding.config import AveragingConfig
 from tests.effort import by_effort
 from tests.worlds.steps import seeds
@@ -17,7 +17,7 @@ from tests.worlds.steps.world import StepWorld
 def test_a_round_that_ends_without_a_message_is_reported(
     layout: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("actors.steps.core.arrays.CHUNK", 1)
+    monkeypatch.setattr("actors.steps.shared.arrays.CHUNK", 1)
     monkeypatch.setattr("actors.steps.rounds.replica_round.MAX_AT_ONCE", 1)
     world = StepWorld(1, layout)
     assert world.settle(100.0) == "" and not world.notes["averaging"]

@@ -9,9 +9,9 @@ import pytest
 
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import StepProfile
-from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.shared import planner as round_progress
+from actors.steps.rounds import planner as round_progress
+from actors.steps.shared import effects
 from tests.actors.steps.worlds.test_rounds import RoundWorld
 from tests.effort import some_seeds
 from tests.worlds.large.seeds import LARGE

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from actors.steps.core.events import ChunkStored
-from actors.steps.state_transfer.fetcher import StateFetcher
+from actors.steps.recovery.fetcher import StateFetcher
+from actors.steps.shared.events import ChunkStored
 from tests.actors.steps.worlds.repairs import out_of_range
 from tests.worlds.seeds import many
 from tests.worlds.steps import seeds

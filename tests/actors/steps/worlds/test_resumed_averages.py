@@ -9,9 +9,9 @@ import pytest
 from actors.run_events.planning import MicrobatchesRepeated
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.planned_route import Attempt
-from actors.steps.core import arrays, effects
-from actors.steps.core.setup import ConsensusConfig
-from actors.steps.planning.member_reports import StageAttempts
+from actors.steps.pipeline.member_reports import StageAttempts
+from actors.steps.shared import arrays, effects
+from actors.steps.shared.setup import ConsensusConfig
 from orchestrator.testing.faults import WorldFault
 from sharding.config import AveragingConfig
 from tests.effort import by_effort

@@ -12,8 +12,8 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accept, Prepare, Promise
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.timeline import plausible_rollbacks, rollback_error, step_id, timeline_of
-from actors.steps.core.step_state import StepContext
-from actors.steps.durability.local_snapshots import LocalSnapshots
+from actors.steps.recovery.local_snapshots import LocalSnapshots
+from actors.steps.shared.step_state import StepContext
 from orchestrator.testing.faults import WorldFault
 from sharding.train_config import LostStagePolicy
 from tests.effort import some_seeds

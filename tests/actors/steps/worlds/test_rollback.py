@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.consensus.decision import Decision, UnusableCheckpoint
-from actors.steps.view_change.rollback import NoRollback, checkpoint_rollback
+from actors.steps.recovery.rollback import NoRollback, checkpoint_rollback
+from tests.actors.steps.recovery.test_rollback import MEMBERS, Table
 from tests.actors.steps.support.builders import report_of
-from tests.actors.steps.view_change.test_rollback import MEMBERS, Table
 
 
 def test_a_run_rolls_back_to_the_newest_checkpoint_without_snapshots() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import ReadyToCommit
-from actors.steps.core.effects import Send
+from actors.steps.shared.effects import Send
 from sharding.config import AveragingConfig
 from tests.effort import by_effort
 from tests.worlds.lies import seeds as lie_seeds

@@ -9,7 +9,7 @@ import pytest
 
 from actors.steps.averaging import formats
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.core.effects import Send
+from actors.steps.shared.effects import Send
 from sharding.config import AveragingConfig
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes
 from tests.worlds.steps import shards

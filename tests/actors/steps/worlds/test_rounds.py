@@ -11,7 +11,7 @@ import pytest
 
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.leader_messages import Plan
-from actors.steps.core import effects, events
+from actors.steps.shared import effects, events
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from sharding.config import AveragingConfig

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from actors.steps.core import effects
-from actors.steps.durability.part_writing import CheckpointProgress, PartWriting
+from actors.steps.recovery.checkpoint_parts import CheckpointProgress, PartWriting
+from actors.steps.shared import effects
 from orchestrator.testing.faults import WorldFault
 from sharding.train_config import LostStagePolicy
 from tests.effort import by_effort, some_seeds

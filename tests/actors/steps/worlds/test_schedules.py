@@ -9,7 +9,7 @@ import pytest
 
 from actors.interface.fault_schedule import StepPhase, parse_all
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.steps.core import events
+from actors.steps.shared import events
 from orchestrator.testing.faults import WorldFault
 from tests.effort import by_effort
 from tests.worlds.steps.seeds import scheduled

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from actors.steps.consensus.decision import Decision
-from actors.steps.durability.holding_record import HoldingRecord
+from actors.steps.recovery.holding_record import HoldingRecord
 from tests.effort import by_effort
 from tests.worlds.seeds import many
 from tests.worlds.shares.seeds import one
@@ -22,8 +22,8 @@ HOLES = {
     "groups are not counted": ([(Decision, "group_by_peer", {})], 0),
     "a resume forgets": ([(Training, "held_before", lambda self, resumed: ())], 0),
     "assignments after the checkpoint are not marked": ([(HoldingRecord, "_write", lambda self: None)], 0),
-    "states go to all": ([("actors.steps.state_transfer.provider.may_hold", lambda *given: True)], 0),
-    "frozen weights go to all": ([("actors.steps.state_transfer.weight_transfer.may_receive", lambda *given: True)], 0),
+    "states go to all": ([("actors.steps.recovery.provider.may_hold", lambda *given: True)], 0),
+    "frozen weights go to all": ([("actors.steps.recovery.weight_transfer.may_receive", lambda *given: True)], 0),
     "voters do not look at certificates": (
         [("actors.steps.member.acceptor.ProposalCheck.error", lambda *given: "")],
         12,

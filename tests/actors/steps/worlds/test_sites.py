@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.core import effects
 from actors.steps.open_run.flowing.sharing import sharing_of
 from actors.steps.open_run.flowing.useful_uplink import MBIT
 from actors.steps.protocol import StepProtocol
+from actors.steps.shared import effects
 from benchmarks.open.world import OpenRunWorld
 from tests.actors.steps.worlds.small_runs import home, small_run
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes, workers

@@ -4,8 +4,8 @@ from collections import defaultdict
 
 import pytest
 
-from actors.steps.core import effects, events
-from actors.steps.durability.messages import StillSaving
+from actors.steps.recovery.checkpoint_messages import StillSaving
+from actors.steps.shared import effects, events
 from orchestrator.testing.faults import WorldFault
 from sharding.train_config import LostStagePolicy
 from tests.worlds.steps.world import StepWorld

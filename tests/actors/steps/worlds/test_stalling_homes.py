@@ -8,11 +8,11 @@ from itertools import cycle
 import pytest
 
 from actors.steps.consensus.leader_messages import ReadyToCommit, ReportUpdate
-from actors.steps.core.shard_jobs import Purpose
 from actors.steps.open_run.flowing.memory import FlowMemory
 from actors.steps.open_run.flowing.messages import PassLog
 from actors.steps.open_run.flowing.planner import MOST_TRIES
 from actors.steps.pipeline.messages import Forward
+from actors.steps.shared.shard_jobs import Purpose
 from tests.actors.steps.support.builders import report_of
 from tests.actors.steps.worlds.test_flowing_rounds import INTERVAL, Homes, workers
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from actors.steps.core import effects, events
-from actors.steps.durability.messages import CheckpointAnnounced, Halted, Stopping
+from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, Halted, Stopping
+from actors.steps.shared import effects, events
 from orchestrator.testing.faults import WorldFault
 from tests.actors.steps.worlds.guests import GuestWorld
 from tests.effort import by_effort

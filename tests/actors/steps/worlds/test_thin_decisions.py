@@ -10,12 +10,12 @@ import pytest
 
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.messages import Decided
-from actors.steps.core import effects, events
-from actors.steps.member import thin_messages
-from actors.steps.member import thin_messages as roster_transfer
-from actors.steps.state_transfer import chunk_fetch as download
-from actors.steps.state_transfer import provider
-from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, StateRequest, TransferKind
+from actors.steps.member import decision_transfer as roster_transfer
+from actors.steps.member import decision_transfer as thin_messages
+from actors.steps.recovery import chunk_fetch as download
+from actors.steps.recovery import provider
+from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateRequest, TransferKind
+from actors.steps.shared import effects, events
 from tests.worlds.committee.seeds import CommitteeWorld
 from tests.worlds.trace import Violation
 

@@ -14,12 +14,12 @@ import pytest
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Promise
 from actors.steps.consensus.paxos import PaxosInstance
-from actors.steps.core import effects, events
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.protocol import StepProtocol
-from actors.steps.rounds.exact.planner import Planner
+from actors.steps.rounds.exact_planner import Planner
+from actors.steps.shared import effects, events
 from orchestrator.testing.faults import WorldFault
 from orchestrator.testing.network import Quality
 from sharding.train_config import ScheduleName
@@ -154,8 +154,8 @@ def test_applying_a_prepared_average_is_caught(planted: pytest.MonkeyPatch) -> N
 
 
 def test_a_microbatch_that_two_replicas_count_is_caught(planted: pytest.MonkeyPatch) -> None:
-    from actors.steps.planning.member_reports import CountedMicrobatches
-    from actors.steps.rounds.shared import averages
+    from actors.steps.pipeline.member_reports import CountedMicrobatches
+    from actors.steps.rounds import averages
 
     planted.setattr(CountedMicrobatches, "to_reset", lambda self, lateness: set())
     planted.setattr(averages, "disagreement", lambda *given, **more: "")
@@ -163,8 +163,8 @@ def test_a_microbatch_that_two_replicas_count_is_caught(planted: pytest.MonkeyPa
 
 
 def test_a_lost_microbatch_that_is_not_repeated_is_caught(planted: pytest.MonkeyPatch) -> None:
-    from actors.steps.planning.member_reports import CountedMicrobatches
-    from actors.steps.rounds.shared import averages
+    from actors.steps.pipeline.member_reports import CountedMicrobatches
+    from actors.steps.rounds import averages
 
     right = CountedMicrobatches.missing
     planted.setattr(
@@ -177,7 +177,7 @@ def test_a_lost_microbatch_that_is_not_repeated_is_caught(planted: pytest.Monkey
 
 
 def test_counting_while_averaging_is_caught(planted: pytest.MonkeyPatch) -> None:
-    from actors.steps.rounds.shared import averages
+    from actors.steps.rounds import averages
 
     planted.setattr(averages, "disagreement", lambda *given, **more: "")
     planted.setattr(PlanFollower, "exported", _export_whatever)

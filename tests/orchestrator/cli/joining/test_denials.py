@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from actors.steps.consensus.membership_messages import RequestDenied
+from tests.actors.steps.recovery.test_stage_changes import ALONE
+from tests.actors.steps.recovery.test_view_change import Table
 from tests.actors.steps.support.builders import enlist_of, sent
-from tests.actors.steps.view_change.test_stage_changes import ALONE
-from tests.actors.steps.view_change.test_view_change import Table
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ import pytest
 from actors.interface.status import ContributorStatus
 from actors.steps.consensus.commit_record import FaultEntry
 from actors.steps.consensus.details import summary
-from actors.steps.core.fault_record import Fault
 from actors.steps.open_run.flowing.useful_uplink import MBIT
+from actors.steps.shared.faults import Fault
 from orchestrator.config.loading import load
 from orchestrator.open_run.admission.door import IDLE_ROUNDS, TENURE_S, Admitted, Door, Refused
 from orchestrator.open_run.admission.seating import JOINING_S, Seating

@@ -12,7 +12,7 @@ from actors.limits.config import LimitsConfig
 from actors.run_events.base import Severity
 from actors.steps.consensus.commit_record import FaultEntry
 from actors.steps.consensus.details import summary
-from actors.steps.core.fault_record import Fault
+from actors.steps.shared.faults import Fault
 from orchestrator.config.loading import load
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.contributor.display import LINE_S, ContributorDisplay, Standing, activity

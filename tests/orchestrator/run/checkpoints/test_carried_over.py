@@ -12,7 +12,7 @@ import pytest
 
 from actors.interface.counted_tokens import StepSamples
 from actors.participant.checkpoints import commit_checkpoint
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.shared.shard_jobs import Purpose
 from checkpoint.catalog import checkpoint_ids, newest_good
 from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.manifest import CHANGES, LOSSES

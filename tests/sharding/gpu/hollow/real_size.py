@@ -15,7 +15,7 @@ from unittest import mock
 import numpy as np
 
 from actors.shards.memory_fit import most_in_flight, participant_memory
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from actors.interface.spec import STATES, ParticipantSpec
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import timeline_of
-from actors.steps.core import effects
+from actors.steps.shared import effects
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from orchestrator.club.folder.stored_state import FINISHED, is_unconfirmed
 from orchestrator.testing.home import Home

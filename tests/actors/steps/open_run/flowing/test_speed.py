@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from actors.steps.core.events import Computed
-from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from actors.steps.open_run.flowing.work import SpeedMeter
 from actors.steps.pipeline.schedules import schedule_of
+from actors.steps.shared.events import Computed
+from actors.steps.shared.shard_jobs import Job, JobKind, Purpose
 from sharding.train_config import TrainConfig
 
 

@@ -10,11 +10,11 @@ import pytest
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.fault_record import Fault
 from actors.steps.extension import extensions_of
 from actors.steps.open_run.trust.reports import bounded_losses, bounded_reports, with_possible_rates
 from actors.steps.open_run.trust.validations import Validations, announced_losses
-from actors.steps.planning.commit_proposal import commit_record
+from actors.steps.rounds.commit_proposal import commit_record
+from actors.steps.shared.faults import Fault
 from tests.actors.steps.support.builders import context_of, decision_of, prepared_of, report_of, voters
 
 ORDER = StartAveraging(6, 0, 2, 3, {0: tuple("abcd"), 1: ("e",)}, {})

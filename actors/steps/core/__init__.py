@@ -1,1 +1,0 @@
-"""What the parts of the step protocol share: state, events, effects, timers."""

@@ -1,1 +1,0 @@
-"""Snapshots on the participant's disk, and checkpoints of the whole run."""

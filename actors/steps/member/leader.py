@@ -1,0 +1,502 @@
+"""Leading a slot: learn what members hold, plan until every stage has counted every microbatch, average, decide.
+
+    gather ──a quorum promised, the others answered or are late──> work ──all counted──> average ──all ready──> vote
+       │                                                            │  ^                   │  │                  ^
+       │                                                            │  └─ a loss, a mismatch  │                  │
+       └── something was accepted before: propose it again ─────────┴── a view change is due ─┴──────────────────┘
+
+After any loss the way back is the same: plan again from what members report.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+
+from actors.run_events.leadership import LeaderChanged, LeaderSteppedDown, ProposalAdopted
+from actors.steps.consensus.acceptor_state import Proposal
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.leader_messages import (
+    AveragingStalled,
+    ReadyToCommit,
+    ReportUpdate,
+    ResendOrder,
+    SpeedChanged,
+)
+from actors.steps.consensus.membership_messages import AdmissionRequest, LeaveRequest, StageRequest, StateAttestation
+from actors.steps.consensus.messages import Decided, Endorsed, Promise
+from actors.steps.consensus.proof import ProvenDecision, Vote
+from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
+from actors.steps.recovery.admission_queue import AdmissionQueue
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.rounds.kind import RoundKinds
+from actors.steps.rounds.led_slot import LedSlot, PauseReason
+from actors.steps.rounds.phases import Idle, LeaderPhase, Phase, VotePhase
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_message, on_timer
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import see
+
+TIMERS = (
+    "gather",
+    "done",
+    "straggler",
+    "prepared",
+    "heartbeat",
+    "start",
+    "lost",
+    "saving",
+    "absence",
+    "changes",
+    "deadline",
+)
+
+
+class Leader(Part):
+    """Leads a slot to its decision, if it is this participant's turn or it has won an election.
+
+    Every participant has one, which is idle most of the time. `slot_begun` starts it with ballot 0 at the slot's first
+    leader, and `LeaderElection` with a higher ballot after that one has failed. Each message and timer goes to the
+    present phase, which returns the next one.
+
+    Its own state may be lost at any time: a successor rebuilds it from what the members report. For safety, a leader
+    must propose again what a quorum's promises show as accepted. It skips that question only with ballot 0, where
+    nothing can have been accepted before, and a restarted process never uses ballot 0 for the slot that it may have
+    led.
+
+    Args:
+        context: shared state.
+        saver: the run ends only after its last checkpoint.
+        kinds: the run's kinds of round; by default only exact ones.
+    """
+
+    def __init__(self, context: StepContext, saver: CheckpointSaver, kinds: RoundKinds | None = None) -> None:
+        super().__init__(context)
+        self._checkpoint_saver = saver
+        self.admission_queue = AdmissionQueue(context)
+        self.kinds = kinds or RoundKinds(context)
+        self._slot = self.kinds.current.slot(self.admission_queue)
+        self._phase: Phase = Idle(self._slot)
+        self._restarted = context.process.restart_count > 0
+        """Whether an earlier process may have led the slot already: then a higher ballot is needed."""
+        self._may_assume = not self._restarted
+        """Whether its slots begin without work. An earlier process may have planned the first that this one leads."""
+        self._carried: LedSlot | None = None
+        """What it knew in the slot before, if that has only changed members or assignments."""
+        self.stepped_down_at = -math.inf
+        """When it gave up leading, so that another one has the time to begin."""
+
+    @property
+    def phase(self) -> LeaderPhase:
+        """What this leader waits for."""
+        return self._phase.name
+
+    @property
+    def why_paused(self) -> str:
+        """Why the slot is paused; empty while it is not, and before the first step."""
+        pause = self._slot.paused
+        return pause.detail if pause is not None and pause.reason.is_fault else ""
+
+    def may_return(self, peer: str) -> bool:
+        """Whether a member whose suspension has run out may work again."""
+        return all(kind.may_return(peer) for kind in self.kinds.all)
+
+    # Beginning and ending
+
+    def decided(self, change: DecisionChange) -> None:
+        """The slot is over, also for a participant that leaves and begins no other one."""
+        reports = self._slot.member_reports
+        before = change.before
+        after = change.decision
+        is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
+        continues = not change.ends_work
+        knows = is_own and self._slot.has_worked and not reports.resetting
+        self._carried = self._slot if self.kinds.current.carries_reports and continues and knows else None
+        self.stop()
+
+    def slot_begun(self) -> None:
+        """Lead the slot if it is this member's turn."""
+        paxos = self._context.paxos
+        restarted = self._restarted
+        self._restarted = False
+        if paxos.is_voter and paxos.leader.peer_id == self._context.me.peer_id:
+            self.begin_slot(paxos.promised + len(paxos.view.members) if restarted else 0)
+        else:
+            self.begin_slot(None)
+
+    def continue_slot(self) -> None:
+        """Take part in a slot that an earlier process of this generation may have led."""
+        self._restarted = True
+        self.slot_begun()
+
+    def begin_slot(self, ballot: int | None) -> None:
+        """Begin a slot, and lead it if `ballot` is given."""
+        context = self._context
+        self.stop()
+        carried = self._carried
+        self._carried = None
+        asked = {peer: join.report for peer, join in self.admission_queue.joiners.items()}
+        self.admission_queue.begin_slot()
+        if ballot is None or not context.paxos.is_voter:
+            return
+        prepare = context.paxos.start_prepare(ballot)
+        self._schedule_heartbeat()
+        if ballot == 0 and context.decision.details is not None and self._may_assume:
+            self._slot.member_reports.assume()
+            self._continue(LeaderPhase.WORK)
+            return
+        if ballot == 0 and carried is not None:
+            self._slot.member_reports.carry_over(carried.member_reports, asked)
+            self._slot.planner.take_over(losses=carried.planner.round.losses)
+            self._slot.exclude_unreachable()
+            self._continue(LeaderPhase.WORK)
+            return
+        if ballot > 0:
+            context.notify(LeaderChanged(context.me.name, context.step, ballot))
+        self._continue(LeaderPhase.GATHER)
+        self._slot.broadcast.send_order(prepare)
+
+    def stop(self) -> None:
+        """Do not lead."""
+        for timer in TIMERS:
+            self._context.timeouts.cancel((timer,))
+        self._slot = self.kinds.current.slot(self.admission_queue)
+        self._phase = Idle(self._slot)
+
+    def _continue(self, following: LeaderPhase) -> None:
+        """Enter the next phase, and those that follow on it at once."""
+        while following is not self._phase.name:
+            self._phase = self._make(following)
+            following = self._phase.enter()
+
+    def _make(self, phase: LeaderPhase) -> Phase:
+        match phase:
+            case LeaderPhase.GATHER:
+                return GatherPhase(self._slot)
+            case LeaderPhase.WORK:
+                self._slot.has_worked = True
+                self._may_assume = True
+                return self.kinds.current.work_phase(self._slot, self._checkpoint_saver)
+            case LeaderPhase.AVERAGE:
+                return self.kinds.current.average_phase(self._slot)
+            case LeaderPhase.VOTE:
+                return VotePhase(self._slot)
+            case LeaderPhase.IDLE:
+                return Idle(self._slot)
+
+    # Events
+
+    def checkpoints_changed(self) -> None:
+        """The run's end, or a rollback, may wait for a checkpoint."""
+        self.consider()
+
+    def consider(self) -> None:
+        """Something outside of the slot's messages has changed: look again at what is due."""
+        self._continue(self._phase.consider())
+
+    def consider_soon(self) -> None:
+        """The same, for changes of which there may be many."""
+        self._continue(self._phase.consider_soon())
+
+    def advance(self, event: Callable[[Phase], LeaderPhase]) -> None:
+        """Give the present phase an event that only an extension's phases know. `event` returns the next phase."""
+        self._continue(event(self._phase))
+
+    @on_message(Promise)
+    def promise(self, sender: str, message: Promise) -> None:
+        """A member has promised to follow this leader, and reports what it holds."""
+        if not self._is_endorsed(message.accepted):
+            self._context.ignore("a promise with a proposal that no quorum has endorsed")
+            return
+        if message.seen is not None:
+            see(self._context, message.seen)
+        if not self._is_signed(sender, message):
+            self._context.ignore("a promise that its voter has not signed")
+            return
+        self._context.paxos.on_promise(sender, message)
+        self._continue(self._phase.promise(sender, message))
+
+    def _is_signed(self, sender: str, promise: Promise) -> bool:
+        """Whether a promise can be part of a mandate, if one is needed."""
+        context = self._context
+        if not (context.paxos.needs_mandate(promise.ballot) and context.view.has_vote(sender)):
+            return True
+        return context.proofs.is_promise(context.view, promise.slot, promise.ballot, sender, promise.signature)
+
+    def _is_endorsed(self, accepted: Proposal | None) -> bool:
+        """Whether a voter can have accepted this proposal."""
+        view = self._context.view
+        endorsement = accepted.endorsement if accepted is not None else None
+        if accepted is None or not view.tolerated:
+            return True
+        if endorsement is None or endorsement.ballot != accepted.ballot:
+            return False
+        return self._context.proofs.proves(view, ProvenDecision(accepted.decision, endorsement), Vote.ENDORSE)
+
+    @on_message(Endorsed)
+    def endorsed(self, sender: str, message: Endorsed) -> None:
+        """A voter endorses the proposal. With a quorum, it can be accepted."""
+        context = self._context
+        proposer = self._context.paxos.proposer
+        if proposer is None or proposer.proposal is None or sender in proposer.endorsed_by:
+            return
+        proposal = proposer.proposal
+        ballot = proposer.ballot
+        proofs = context.proofs
+        if not proofs.is_vote(context.view, ballot, proposal, sender, message.signature, Vote.ENDORSE):
+            context.ignore("an endorsement that its voter has not signed")
+        elif context.paxos.on_endorsed(sender, message):
+            proposer.endorsement = proofs.prove(context.view, ballot, proposer.endorsed_by)
+            self._slot.broadcast.ask_for_votes(proposal)
+
+    @on_message(ReportUpdate)
+    def report_update(self, sender: str, message: ReportUpdate) -> None:
+        """A member reports what it holds."""
+        context = self._context
+        generation = message.report.generation
+        if context.view.is_admitted(sender, generation):
+            if context.setup.members_return and context.peers.generations.pop(sender, -1) > generation:
+                self.admission_queue.forget(sender)  # see `CopiedVote`
+                context.everyone.vote_resumed()
+            self.admission_queue.note_commit(sender, message.report)
+            for kind in self.kinds.all:
+                kind.member_reported(sender, message.report)
+            if message.averaging:
+                self._phase.averaging_advances(sender, message)
+            self._continue(self._phase.report(sender, message.report))
+
+    @on_message(SpeedChanged)
+    def speed_changed(self, sender: str, message: SpeedChanged) -> None:
+        """A member has measured another speed in a step of the round."""
+        self._context.trust.speed_told(sender, message.tokens_per_s)
+        self._slot.member_reports.speed_changed(sender, message.tokens_per_s)
+
+    @on_message(StageRequest, LeaveRequest, StateAttestation)
+    def request(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> None:
+        """A participant asks for a vote, for a stage, or to leave; or a replica confirms the state of a joiner."""
+        if self.admission_queue.receive(sender, message):
+            self._continue(self._phase.requested())
+
+    @on_message(MicrobatchDone)
+    def microbatch_done(self, sender: str, message: MicrobatchDone) -> None:
+        """A microbatch has passed forward and backward through all stages."""
+        self._continue(self._phase.microbatch_returned(sender, message))
+
+    @on_message(MicrobatchLate)
+    def microbatch_late(self, sender: str, message: MicrobatchLate) -> None:
+        """A microbatch did not come back from a participant in time."""
+        self._continue(self._phase.microbatch_overdue(sender, message))
+
+    def exclude(self, peers: Iterable[str], why: str) -> None:
+        """Leave members out of the step, if this participant leads it. `work_dropped` has to follow."""
+        for peer in peers:
+            if self.phase is not LeaderPhase.IDLE and peer not in self._slot.member_reports.excluded:
+                self._slot.exclude(peer, why)
+                self._slot.planner.planned = False
+
+    def work_dropped(self, peer: str, key: tuple[Purpose, int] | None = None) -> None:
+        """A member's values were not finite. That has cost the microbatch `key`, or with None all its work."""
+        self._continue(self._phase.work_dropped(peer, key))
+
+    def values_refused(self, witness: str, peer: str, key: tuple[Purpose, int], *, is_confirmed: bool) -> None:
+        """A contributor says that a neighbour's values were not finite, which has cost the microbatch `key`."""
+        self._continue(self._phase.values_refused(witness, peer, key, is_confirmed=is_confirmed))
+
+    @on_message(ReadyToCommit)
+    def ready_to_commit(self, sender: str, message: ReadyToCommit) -> None:
+        """A participant holds its stage's average."""
+        message = self._context.trust.believed_report(sender, message)
+        self.kinds.current.member_ready(sender, message)
+        self._continue(self._phase.ready_to_commit(sender, message))
+
+    def claim_refused(self, peer: str, message: object, wrong: str) -> None:
+        """The step continues without a participant that reports nonsense: its report would be awaited for long."""
+        if isinstance(message, ReadyToCommit):
+            self._continue(self._phase.not_ready(peer, message, wrong))
+
+    @on_message(AveragingStalled)
+    def averaging_stalled(self, sender: str, message: AveragingStalled) -> None:
+        """A participant misses parts of the average."""
+        self._continue(self._phase.averaging_stalled(sender, message))
+
+    def peer_up(self, peer: str) -> None:
+        """A peer can be reached: it may have missed the last order."""
+        self._slot.broadcast.welcome(peer)
+        self.peers_changed()
+
+    def peer_lost(self, peer: str) -> None:
+        """Its work has to be done by others."""
+        if self._context.setup.members_return:  # its next process has other wishes, and may have another folder
+            self.admission_queue.leaving.pop(peer, None)
+            self.admission_queue.forget(peer)
+            self._context.peers.generations.pop(peer, None)
+        self.peers_changed()
+
+    def peer_forgotten(self, peer: str) -> None:
+        """It asks again if it returns."""
+        self.admission_queue.forget(peer)
+
+    def peers_changed(self) -> None:
+        """Peers came or went."""
+        self._continue(self._phase.peers_changed(self._slot.member_reports.forget_unreachable()))
+
+    @on_timer(*TIMERS)
+    def overdue(self, timer: str, text: str) -> None:
+        """One of the leader's timers has expired."""
+        if timer == "heartbeat":
+            self._heartbeat()
+        else:
+            self._continue(self._phase.timeout(timer, text))
+
+    @on_message(ResendOrder)
+    def resend_order(self, sender: str, message: ResendOrder) -> None:
+        """A member missed the last order, or the election."""
+        broadcast = self._slot.broadcast
+        if message.ballot < self._context.paxos.promised and broadcast.elected is not None:
+            self._context.send(sender, broadcast.elected)
+        broadcast.resend(sender)
+
+    def announce(self, decided: Decided) -> None:
+        """A quorum has accepted: tell all members, and those that the decision adds."""
+        self._slot.broadcast.announce(decided)
+
+    # Heartbeats
+
+    def _schedule_heartbeat(self) -> None:
+        self._context.timeouts.after(self._context.now, ("heartbeat",), self._context.setup.heartbeat_s, "")
+
+    def _heartbeat(self) -> None:
+        """Repeat what is voted on, else name the last order; step down where another leader may do better."""
+        context = self._context
+        slot = self._slot
+        self._schedule_heartbeat()
+        steps_down = slot.should_step_down()
+        if not steps_down and slot.broadcast.repeat():
+            return
+        wants_reports = slot.paused is not None or slot.planner.round.misses_workers
+        slot.broadcast.heartbeat(wants_reports=wants_reports, steps_down=steps_down)
+        if slot.paused is not None and context.has_quorum:
+            slot.lost_stage.tell_awaited(slot.member_reports, self.admission_queue)
+        if steps_down:
+            why = "too few participants endorse its proposal" if slot.is_refused else self.why_paused
+            context.notify(LeaderSteppedDown(context.me.name, context.step, why or context.why_no_quorum()))
+            self.stop()
+            self.stepped_down_at = context.now
+
+
+# Paxos phase 1: ask all members for a promise and for what they hold, until a quorum has answered.
+
+
+WAIT_HEARTBEATS = 2
+"""After this many heartbeats a quorum is enough; before, every reachable member is awaited."""
+YIELD_HEARTBEATS = 6
+"""A candidate without a quorum for so long is ready to follow any other member, also the leader before it.
+
+If voters may lie, a leader that has restarted is a whole turn ahead of the ballots that others follow. It rejects its
+successor, which cannot be elected if that vote is needed.
+"""
+
+
+class GatherPhase(Phase):
+    """Prepare is sent; promises and reports come in."""
+
+    name = LeaderPhase.GATHER
+
+    def __init__(self, slot: LedSlot) -> None:
+        super().__init__(slot)
+        self._awaited = self._without_report()
+        self._yields_at = self._context.now + YIELD_HEARTBEATS * self._context.setup.heartbeat_s
+
+    def _without_report(self) -> set[str]:
+        context = self._context
+        silent = (context.peers.reachable & context.view.peers) - self._slot.member_reports.reports.keys()
+        return {peer for peer in silent if context.trust.is_heard(peer) and not self._is_silent_leader(peer)}
+
+    def _is_silent_leader(self, peer: str) -> bool:
+        """A round that can do without any member does not wait again for the leader that it has given up."""
+        context = self._context
+        if context.trust.waits_for_silent_leader or peer != context.view.ballot_owner(context.paxos.slot, 0).peer_id:
+            return False
+        silent_s = context.now - context.peers.heard_at.get(peer, context.now)
+        return peer != context.me.peer_id and silent_s > YIELD_HEARTBEATS * context.setup.heartbeat_s
+
+    def enter(self) -> LeaderPhase:
+        """Wait for the answers. The leader has sent Prepare, which every heartbeat repeats."""
+        self._wait()
+        return self.name
+
+    def _wait(self) -> None:
+        """Removed voters may have made a decision that only one of the other members knows, so all get longer then."""
+        context = self._context
+        view = self._context.view
+        seconds = WAIT_HEARTBEATS * context.setup.heartbeat_s
+        if view.removed:
+            seconds = max(seconds, context.setup.min_timeout_s)
+        text = f"step {context.step}: not enough members answered {context.me.name}, who wants to lead"
+        context.timeouts.after(context.now, ("gather",), seconds, text)
+
+    def promise(self, sender: str, message: Promise) -> LeaderPhase:
+        """Continue when all reachable members have answered."""
+        context = self._context
+        broadcast = self._slot.broadcast
+        if context.view.is_admitted(sender, message.report.generation):
+            broadcast.answered.add(sender)
+            self.report(sender, message.report)
+        is_elected = self._promises >= context.view.quorum
+        if is_elected and broadcast.elected is None and context.paxos.needs_mandate(context.paxos.promised):
+            broadcast.announce_election()
+            self._wait()
+        return self._gathered(late=False)
+
+    def report(self, sender: str, report: MemberReport) -> LeaderPhase:
+        """Keep it until the work begins."""
+        self._slot.member_reports.reports[sender] = report
+        self._awaited.discard(sender)
+        return self.name
+
+    def peers_changed(self, lost: list[str]) -> LeaderPhase:
+        """A member that cannot be reached is not awaited."""
+        self._awaited = self._without_report()
+        return self._gathered(late=False)
+
+    def timeout(self, timer: str, text: str) -> LeaderPhase:
+        """Continue with a quorum; without one, pause and keep asking."""
+        if timer != "gather":
+            return self.name
+        following = self._gathered(late=True)
+        if following is self.name:
+            view = self._context.view
+            detail = f"only {self._promises} of {len(view.voting)} members answer"
+            self._slot.pause(PauseReason.TOO_FEW_PROMISES, detail, silent=view.number == 0)
+            if self._context.now >= self._yields_at:
+                self._context.paxos.allow_successors()
+            self._wait()
+        return following
+
+    @property
+    def _promises(self) -> int:
+        proposer = self._context.paxos.proposer
+        return len(proposer.promises) if proposer is not None else 0
+
+    def _gathered(self, *, late: bool) -> LeaderPhase:
+        """Work, or vote again on what may have been decided; `late`: members that have not answered are not awaited."""
+        context = self._context
+        reports = self._slot.member_reports
+        view = context.view
+        if self._promises < view.quorum or (self._awaited and not late):
+            return self.name
+        if view.number == 0 and len(self._slot.broadcast.answered) < len(view.members):  # it names all generations
+            return self.name
+        context.timeouts.cancel(("gather",))
+        accepted = context.paxos.highest_accepted()
+        if accepted is not None:
+            context.notify(ProposalAdopted(context.me.name, accepted.slot))
+            self._slot.proposal = accepted
+            return LeaderPhase.VOTE
+        for peer, report in reports.reports.items():
+            reports.take(peer, report)
+        self._slot.planner.take_over(self._slot.planner.adopt_reported(reports.reports))
+        self._slot.exclude_unreachable()
+        self._slot.broadcast.order = None
+        return LeaderPhase.WORK

@@ -1,0 +1,586 @@
+"""Writing a commit to the checkpoint store: each replica of a stage writes a part, and the manifest comes last.
+
+SavePart ─> PartWritten (to the stage) ─> all parts: FinalizeStage ─> StageComplete (to all)
+        ─> all stages: CommitCheckpoint ─> CheckpointAnnounced (to all)
+
+The first reachable replica finalizes the stage, and the first reachable holder of the commit writes the manifest. If it
+fails, the next one repeats that, which does no harm. The part of a lost replica is written by another one that still
+holds the commit. Receipts are opaque here.
+
+A checkpoint that is being written is finished, and those that are due meanwhile are skipped. One that the run waits
+for, such as its last one, is not: each writer begins its part of that when it has written the earlier one.
+
+Only participants that can use the store get any of this work: see `store_access.py`. One whose store has failed keeps
+trying its part, but others do not wait for it.
+
+This file begins and ends a checkpoint. `checkpoint_schedule.py` says when one is due, `checkpoint_writers.py` who can
+write it, `part_writing.py` asks the shards for parts, and `known_checkpoints.py` learns which checkpoints exist.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable
+
+from actors.run_events.checkpoints import (
+    CheckpointDelayed,
+    CheckpointNotWritten,
+    StageWithoutStore,
+    StoreFailed,
+)
+from actors.steps.consensus.decision import NO_CHECKPOINT
+from actors.steps.recovery.checkpoint_messages import (
+    CheckpointAnnounced,
+    PartWritten,
+    SaveOrdered,
+    StageComplete,
+    StillSaving,
+    Validated,
+)
+from actors.steps.recovery.checkpoint_parts import CheckpointProgress, CheckpointWriters, PartWriting
+from actors.steps.recovery.checkpoint_schedule import CheckpointSchedule, KnownCheckpoints
+from actors.steps.recovery.deadlines import SAVES_AT_END, last_save_s
+from actors.steps.shared import effects, events
+from actors.steps.shared.checkpoint_rules import known_manifests, without_store, writers
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part, on_event, on_message, on_timer
+from actors.steps.shared.step_state import StepContext
+
+REPEAT_TIMEOUTS = 3.0
+"""In a club, progress is reported again after this many minimum timeouts, in case a message was lost."""
+UPLOAD_BYTES_PER_S = 1e7
+"""No writer counts as late before it has had a second for this many bytes of the largest stage's memory."""
+UPLOAD_PATIENCE = 3.0
+"""One whose own part is under way suspects nobody for this many times the wait for a last checkpoint."""
+MAX_EARLY = 256
+MAX_UNFINISHED = 4
+MAX_REASON = 400
+"""Characters of a reason that is sent to others."""
+
+
+class CheckpointSaver(Part):
+    """Writes this participant's share of the run's checkpoints, one checkpoint at a time.
+
+    A decision that makes a checkpoint due also fixes its writers, so all members agree on them without a message. The
+    part is written as soon as the shards hold that commit. `RunStop` calls `save_now` for a last checkpoint. The leader
+    asks `settled` before the run ends, and may `order` another attempt.
+
+    A checkpoint exists only once its manifest is written, which needs the receipts of all stages. A store that fails
+    raises nothing here: another holder tries, or the checkpoint counts as failed and the user is told.
+    """
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._writers = CheckpointWriters(context)
+        self._parts = PartWriting(context, self._writers)
+        self._known = KnownCheckpoints(context)
+        self._schedule = CheckpointSchedule(context)
+        self._due: CheckpointProgress | None = None
+        """The checkpoint of the newest step, whenever this participant's part can only be written later."""
+        self._now: CheckpointProgress | None = None
+        self._earlier: deque[CheckpointProgress] = deque(maxlen=MAX_UNFINISHED)
+        """Checkpoints before `_now` that are completed if their parts arrive. Nobody takes over work for them."""
+        self._follows_another = NO_CHECKPOINT
+        """The newest checkpoint that has begun before the one before it was complete."""
+        self._reorder_buffer: deque[tuple[str, PartWritten | StageComplete]] = deque(maxlen=MAX_EARLY)
+        """Messages about a checkpoint that has not begun here."""
+        self._watched: CheckpointProgress | None = None
+        """The newest checkpoint of which this participant writes no part."""
+        self._order_at = -math.inf
+        """When this member, as the leader, may order a checkpoint again."""
+        self._warned: set[int] = set()
+        """Stages of which the user knows that no replica has a store."""
+        self._lists_again = False
+        """Whether the store may have been listed before this process knew of the newest commit."""
+
+    # Beginning and ending
+
+    def decided(self, change: DecisionChange) -> None:
+        """A checkpoint may be due. The decision determines the writers, regardless of later changes."""
+        saved = self._context.saved
+        doubts = self._context.view.tolerated
+        places = (saved.newest_checkpoint, NO_CHECKPOINT if doubts else change.decision.newest_checkpoint)
+        saved.newest_checkpoint = max(filter(self._context.may_exist, places), default=NO_CHECKPOINT)
+        if change.rolled_back:  # its commits come again, and members must agree on whose turn it is
+            self._writers.failed_at.clear()
+        if change.rolled_back or change.stage_changed:
+            self._parts.abandon_all()
+            self._earlier.clear()
+            self.forget()
+        if self._due is not None and not self._context.may_exist(self._due.place):
+            self._due = None
+        if change.next_step:
+            self._due = None
+            self._parts.skip_waiting(self._now)
+            if self._schedule.begins(change.decision):
+                self._assign(writers(self._context, change.decision.holders))
+            if self._lists_again:
+                self._lists_again = False
+                self._context.out.append(effects.ListCheckpoints())
+        if change.decision.members != change.before.members:
+            self.stores_changed()
+
+    def shards_built(self) -> None:
+        """A checkpoint that was written before a night may be in no decision, and all have forgotten it."""
+        if self._context.setup.members_return and self._context.setup.checkpoint_interval:
+            self._lists_again = True
+            self._context.out.append(effects.ListCheckpoints())
+
+    def peer_forgotten(self, peer: str) -> None:
+        """It writes no checkpoints any more."""
+        self._known.forget_peer(peer)
+        self._writers.failed_at.pop(peer, None)
+
+    def stores_changed(self) -> None:
+        """Warn as soon as a stage has no replica with a store, and take over the parts of those without one."""
+        context = self._context
+        if context.setup.checkpoint_interval and (context.paxos.is_voter or not context.is_large):  # who knows all
+            stages = {member.peer_id: member.stage for member in context.view.members}
+            warned = self._warned
+            self._warned = set(without_store(context, stages))
+            if self._warned - warned:
+                context.notify(StageWithoutStore(self._writers.why_impossible(stages)))
+        self.peers_changed()
+
+    def commit_prepared(self, length: int) -> None:
+        """Let the leader know if this participant still works on a checkpoint."""
+        places = self._parts.under_way
+        now = self._now
+        if now is not None and (now.sealing or now.committing) and not self._is_over(now):
+            places.add(now.place)
+        if places:
+            self._schedule.report(max(places)[1], length)
+
+    @on_message(StillSaving)
+    def still_saving(self, peer: str, message: StillSaving) -> None:
+        """The next checkpoint may have to be skipped."""
+        self._schedule.receive(peer, message)
+
+    def _is_over(self, progress: CheckpointProgress) -> bool:
+        """Whether a checkpoint exists or cannot be completed. A lost node does not bring its part back."""
+        saved = self._context.saved
+        is_lost = progress.is_interrupted and self._context.setup.checkpoint.is_on_nodes
+        return is_lost or progress.place <= max(saved.newest_checkpoint, saved.failed_checkpoint)
+
+    def limit_s(self, uplinks: Iterable[float] = ()) -> float:
+        """Return how long the run waits for the checkpoint of the newest commit; see `last_save_s`."""
+        context = self._context
+        is_second = self._follows_another == self._place(context.step) or self._schedule.earlier_save() is not None
+        seconds = last_save_s(context.setup.min_timeout_s, context.setup.stage_bytes, uplinks)
+        return SAVES_AT_END * seconds if is_second else seconds
+
+    @property
+    def _is_being_copied(self) -> bool:
+        """Whether a checkpoint only waits for its keepers, and has not taken too long for that."""
+        context = self._context
+        now = self._now
+        if now is None or not context.setup.checkpoint.keepers or self._is_over(now):
+            return False
+        return len(now.stages) == context.setup.stages and context.now - now.began < self._copy_s
+
+    @property
+    def _copy_s(self) -> float:
+        return last_save_s(self._context.setup.min_timeout_s, self._context.setup.stage_bytes)
+
+    def _assign(self, holders: dict[str, int]) -> None:
+        """These participants write the checkpoint of the step under way, unless that is impossible."""
+        context = self._context
+        place = self._place(self._context.step)
+        context.saved.assigned = place
+        begun = filter(None, (self._now, self._watched))
+        if any(progress.place < place and not self._is_over(progress) for progress in begun):
+            self._follows_another = place
+        if why := self._writers.why_impossible(holders):
+            context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
+            context.notify(CheckpointNotWritten(context.step, why))
+        else:
+            self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
+            is_held = context.setup.spares_disks and context.setup.layout.holders_of(context.me.stage)
+            self._due.moments = not is_held
+
+    def save_now(self) -> None:
+        """Write a checkpoint of the newest commit, unless one was due anyway. All members must know the same view."""
+        context = self._context
+        place = self._place(self._context.step)
+        is_due = place == context.saved.assigned or place <= context.saved.newest_checkpoint
+        if is_due or not context.setup.checkpoint_interval:
+            self._advance(self._now)  # a stop does not wait for the last validation
+            return
+        self._assign(writers(context, (member.peer_id for member in context.view.members)))
+        self._begin()
+
+    def order(self, holders: Iterable[str]) -> bool:
+        """As the leader, order a checkpoint of the newest commit unless one is under way. Return whether it exists."""
+        context = self._context
+        place = self._place(self._context.step)
+        now = next((one for one in (self._now, self._watched) if one is not None and one.place == place), None)
+        if place <= context.saved.newest_checkpoint:
+            return True
+        is_begun = place == context.saved.assigned and place > context.saved.failed_checkpoint
+        is_stuck = now is None or now.is_interrupted or context.now - now.began > self._copy_s
+        if now is not None:  # a leader that has restarted was not told of the holders that were lost before
+            is_stuck |= not now.holders.keys() <= context.peers.reachable
+        if context.now >= self._order_at and (not is_begun or (is_stuck and self._due is None)):
+            self._order_at = context.now + context.setup.min_timeout_s
+            context.send_members(SaveOrdered(context.decision.slot, tuple(sorted(holders))))
+            self._known.list_again()  # it may write no part, and then has no `repeat`
+        return False
+
+    def order_if_interrupted(self, holders: Iterable[str]) -> None:
+        """As the leader of a stop, order the last checkpoint again if one of its writers has been lost.
+
+        Its parts may be only on that writer's disk, and the manifest would wait in vain for their copies.
+        """
+        context = self._context
+        place = self._place(context.step)
+        begun = [one for one in (self._now, self._watched) if one is not None and one.place == place]
+        if context.setup.checkpoint.keepers and any(one.holders.keys() - context.peers.reachable for one in begun):
+            self.order(holders)
+
+    @on_message(SaveOrdered)
+    def ordered(self, peer: str, message: SaveOrdered) -> None:
+        """Begin the checkpoint anew, since a member that has restarted knows nothing of an earlier attempt."""
+        context = self._context
+        is_leaders = (peer, message.slot) == (context.leader.peer_id, context.decision.slot)
+        if not (context.setup.orders_checkpoints and is_leaders):
+            context.ignore("an order for a checkpoint that is not the leader's")
+        elif context.setup.checkpoint_interval:
+            self._set_aside()
+            context.saved.orders += 1
+            context.out.append(effects.ListCheckpoints())  # it may be complete, and its announcement lost
+            self._writers.failed_at.clear()
+            context.saved.failed_checkpoint = NO_CHECKPOINT
+            self._assign(writers(context, message.holders))
+            self._begin()
+
+    def _begin(self) -> None:
+        context = self._context
+        if context.ready:
+            self.parameters_ready()
+        else:
+            self.slot_begun()
+        context.everyone.checkpoints_changed()
+
+    def slot_begun(self) -> None:
+        """If a due commit will not be in the shards, others write this participant's part."""
+        context = self._context
+        if self._due is not None and context.held.applying is None and not context.ready:
+            self._due.is_interrupted = True  # it was away, and may have missed that the checkpoint has failed
+            self.shards_lost()
+
+    def _place(self, commit: int) -> tuple[int, int]:
+        return self._context.timeline_of(commit), commit
+
+    def parameters_ready(self) -> None:
+        """Write this participant's part, if a checkpoint of this commit is due."""
+        context = self._context
+        due = self._due
+        if due is None or due.place[1] != context.held.commit:
+            return
+        self._due = None
+        if due.place <= context.saved.newest_checkpoint:
+            return
+        if due.stage != context.me.stage:
+            self._watched = due
+            due.began = context.now
+            return
+        if due is not self._now:
+            self._set_aside()
+            self._now = due
+            due.began = context.now
+            self._await("parts")
+            self._repeat_later()
+        self._parts.write(due, due.writers.index(context.me.peer_id))
+        self._parts.take_over(self._now)
+        early = self._reorder_buffer
+        self._reorder_buffer = deque(maxlen=MAX_EARLY)
+        for peer, message in early:
+            self.receive(peer, message)
+
+    def _await(self, what: str) -> None:
+        """Wait for the parts of this stage, and then for the other stages."""
+        context = self._context
+        text = f"not all {what} of the checkpoint of commit {context.step} are there (stage {context.me.stage})"
+        context.timeouts.start(context.now, ("save",), what, text)
+
+    def _repeat_later(self) -> None:
+        setup = self._context.setup
+        if setup.orders_checkpoints and not self._context.is_large:
+            self._context.timeouts.after(self._context.now, ("repeat",), REPEAT_TIMEOUTS * setup.min_timeout_s, "")
+
+    @on_timer("repeat")
+    def repeat(self, timer: str, text: str) -> None:
+        """The checkpoint is still under way, and a club's training does not end without its last one."""
+        if self._now is not None:
+            self._report_progress(self._now)
+            self._known.list_again()
+            self._repeat_later()
+
+    @on_timer("save")
+    def overdue(self, timer: str, text: str) -> None:
+        """A holder does not act in time: another one acts, too."""
+        now = self._now
+        if now is None:
+            return
+        if self._is_being_copied or (now.written and self._awaits_validation(now)):
+            self._await("stages")
+            return
+        if self._is_uploading(now):
+            self._await("stages" if now.written else "parts")
+            return
+        if self._context.is_large and self._context.me.peer_id not in self._writers.collectors(now, now.writers):
+            self._await("parts")
+            return
+        self._context.notify(CheckpointDelayed(now.place[1], text))
+        if not now.written:
+            self._parts.write_again(now)
+            self._parts.take_over(now, late=True)
+            self._await("parts")
+            return
+        now.turn += 1
+        now.sealing = now.committing = False
+        self._await("stages")
+        self._advance(self._now)
+
+    def _is_uploading(self, now: CheckpointProgress) -> bool:
+        """Whether the writers are merely slow. A second upload of a part would then slow all of them down.
+
+        Large parts get the time of a thin link. The writers of a lab share theirs, so they also wait while their own
+        part is under way, and for as long again as the newest part has taken.
+        """
+        context = self._context
+        setup = context.setup
+        if now.failures or len(now.stages) == setup.stages:
+            return False
+        least_s = max(setup.stage_bytes, default=0) / UPLOAD_BYTES_PER_S
+        if not setup.layout.has_holders:
+            return context.now - now.began < least_s
+        is_writing = bool(now.asked - now.mine.keys()) and context.now < now.began + UPLOAD_PATIENCE * self._copy_s
+        return is_writing or context.now - now.began < max(least_s, 2 * (now.advanced_at - now.began))
+
+    def shards_lost(self) -> None:
+        """The shards are gone with the commit: tell the other holders. If it returns, write the part then."""
+        context = self._context
+        lost = self._due or self._now
+        me = self._context.me.peer_id
+        self._parts.abandon_all()
+        if self._now is not None:
+            self._now.asked = set(self._now.mine)
+            self._now.waiting.clear()
+            self._now.failures = 0
+            self._now.sealing = self._now.committing = False
+        if lost is None or me not in lost.holders or lost.writers.index(me) in lost.mine:
+            return
+        self._due = lost
+        word = PartWritten(*lost.place, lost.stage, lost.writers.index(me), b"")
+        for peer in self._writers.first_of(lost) if context.is_large else lost.holders:
+            if peer in context.peers.reachable and peer != me:
+                context.send(peer, word)
+
+    def _set_aside(self) -> None:
+        """Make way for the checkpoint of the newest commit. An earlier one can still be completed."""
+        now = self._now
+        if now is not None and now.place[1] < self._context.step and not self._is_over(now):
+            self._earlier.append(now)
+        self.forget()
+
+    def _progress_of(self, place: tuple[int, int]) -> CheckpointProgress | None:
+        return next((one for one in (self._now, *self._earlier) if one is not None and one.place == place), None)
+
+    def forget(self) -> None:
+        """Forget the checkpoint under way."""
+        self._now = None
+        self._context.timeouts.cancel(("save",))
+        self._context.timeouts.cancel(("repeat",))
+
+    # Completing
+
+    def _advance(self, now: CheckpointProgress | None) -> None:
+        """Finalize the stage, or write the manifest, if it is this participant's turn."""
+        context = self._context
+        if now is None or (now is not self._now and self._is_over(now)):
+            return
+        is_complete = len(now.stages) == context.setup.stages
+        if now.written and now.stage not in now.stages:
+            if not now.sealing and self._writers.is_our_turn(now, now.writers):
+                now.sealing = True
+                ends_early = context.ends_early_at(now.place[1])
+                context.out.append(effects.FinalizeStage(*now.place, _in_order(now.parts), ends_early, now.moments))
+        elif self._awaits_validation(now):
+            return
+        elif is_complete and not now.committing and self._writers.is_our_turn(now, now.holders):
+            now.committing = True
+            context.out.append(effects.CommitCheckpoint(*now.place, _in_order(now.stages)))
+
+    def _awaits_validation(self, now: CheckpointProgress) -> bool:
+        """Whether a manifest waits for the leader. The last one must say itself whether its checkpoint is the best."""
+        context = self._context
+        is_last = context.setup.train.tracks_best and now.place[1] == context.last_step
+        return is_last and context.saved.validated[0] != context.step_id and not context.peers.stopping
+
+    @on_message(Validated)
+    def validated(self, peer: str, message: Validated) -> None:
+        """Remember the loss for the manifest. The leader waits for this checkpoint, so it cannot be skipped."""
+        context = self._context
+        if (peer, message.step_id) != (context.leader.peer_id, context.step_id):
+            context.ignore("a validation loss that is not the leader's, or of another step")
+            return
+        context.saved.validated = message.step_id, message.loss
+        if self._schedule.awaits_validation:
+            self._assign(writers(context, context.decision.holders))
+            self._begin()
+        self._advance(self._now)
+
+    # What is done here
+
+    @on_event(events.PartSaved)
+    def part_saved(self, event: events.PartSaved) -> None:
+        """The shards have written a part."""
+        self._parts.saved(self._progress_of((event.timeline, event.commit)), event)
+        self._parts.write_waiting(self._now)
+
+    def checkpoints_changed(self) -> None:
+        """No part waits any longer for one of a checkpoint that exists or has failed."""
+        self._parts.write_waiting(self._now)
+
+    @on_event(events.StageFinalized)
+    def stage_sealed(self, event: events.StageFinalized) -> None:
+        """This stage is complete in the store."""
+        if progress := self._progress_of((event.timeline, event.commit)):
+            progress.sealing = False
+            self._context.send_members(StageComplete(*progress.place, progress.stage, event.receipt))
+
+    @on_event(events.CheckpointCommitted)
+    def committed(self, event: events.CheckpointCommitted) -> None:
+        """The manifest is in the store."""
+        self._context.send_members(CheckpointAnnounced(event.timeline, event.commit, manifest=event.manifest))
+
+    @on_event(events.SaveFailed)
+    def failed(self, event: events.SaveFailed) -> None:
+        """The store or a disk does not accept it. Another holder tries, if there is one; else the checkpoint fails."""
+        context = self._context
+        now = self._now
+        place = (event.timeline, event.commit)
+        me = context.me.peer_id
+        alone = True
+        self._writers.failed_at[me] = event.commit
+        self._parts.abandon(place)
+        self._parts.write_waiting(now)
+        if now is not None and place == now.place:
+            now.sealing = now.committing = False
+            now.failures += 1
+            others = self._writers.able(now, now.holders if now.stage in now.stages else now.writers)
+            alone = any(not self._writers.is_failing(now, peer) for peer in others)
+        replaced = place <= context.saved.newest_checkpoint or (alone and now is not None and place == now.place)
+        if replaced:
+            context.notify(StoreFailed(context.me.name, event.reason))
+        else:
+            context.notify(CheckpointNotWritten(event.commit, event.reason))
+        context.send_members(CheckpointAnnounced(*place, event.reason[:MAX_REASON], alone))
+
+    # What others report
+
+    @on_message(PartWritten, StageComplete, CheckpointAnnounced)
+    def receive(self, peer: str, message: PartWritten | StageComplete | CheckpointAnnounced) -> None:
+        """Another participant reports progress."""
+        if isinstance(message, CheckpointAnnounced):
+            self._stored(peer, message)
+            return
+        now = self._now
+        place = (message.timeline, message.commit)
+        progress = self._progress_of(place)
+        if progress is None:
+            if place > max(now.place if now is not None else (-1, -1), self._context.saved.newest_checkpoint):
+                self._reorder_buffer.append((peer, message))
+            self._context.ignore("progress of another checkpoint")
+        elif isinstance(message, PartWritten):
+            self._saved(progress, peer, message)
+        elif 0 <= message.stage < self._context.setup.stages:
+            progress.stages[message.stage] = message.receipt
+        self._advance(progress or now)
+
+    def _saved(self, now: CheckpointProgress, peer: str, message: PartWritten) -> None:
+        """A replica of this stage has written a part, or a holder has lost the commit."""
+        if not message.receipt:
+            now.unable.add(peer)
+            self._parts.take_over(self._now)
+        elif message.stage == now.stage and 0 <= message.part < len(now.writers) and message.part not in now.parts:
+            now.parts[message.part] = message.receipt
+            now.advanced_at = self._context.now
+            now.unable.discard(peer)
+            # Its store works again, so it can help others.
+            if self._writers.failed_at.get(peer, math.inf) < message.commit:
+                del self._writers.failed_at[peer]
+                self._parts.take_over(self._now)
+            if now.written and now is self._now:
+                self._context.timeouts.done(self._context.now, ("save",))
+                self._await("stages")
+
+    def _stored(self, peer: str, message: CheckpointAnnounced) -> None:
+        """A checkpoint exists, or a participant cannot write its part. If voters may lie, the store is asked."""
+        context = self._context
+        place = (message.timeline, message.commit)
+        if message.failure and context.may_exist(place):
+            self._writers.failed_at[peer] = message.commit
+            if message.alone or self._writers.doubts_failure(peer, message.commit):
+                self._parts.take_over(self._now)
+                self._advance(self._now)
+                return
+        if not self._known.is_news(message):
+            return
+        exists = self._known.note(peer, message)
+        if exists and self._now is not None and place >= self._now.place:
+            self.forget()
+        context.everyone.checkpoints_changed()
+
+    @on_event(events.CheckpointsListed)
+    def listed(self, event: events.CheckpointsListed) -> None:
+        """Take note of the checkpoints in the store. The one under way may be among them."""
+        context = self._context
+        self._known.take_listing(event)
+        if self._now is not None and self._now.place <= context.saved.newest_checkpoint:
+            self.forget()
+        context.everyone.checkpoints_changed()
+
+    @property
+    def settled(self) -> bool:
+        """Whether the checkpoint that is due exists, or has failed."""
+        return self.is_settled(self._context.step)
+
+    def is_settled(self, commit: int) -> bool:
+        """Whether a commit's checkpoint exists, or has failed."""
+        return self._known.is_settled(commit)
+
+    def peer_up(self, peer: str) -> None:
+        """It may have missed the newest checkpoint, and progress of the one under way."""
+        context = self._context
+        newest = self._context.saved.newest_checkpoint
+        if newest[1] >= 0:
+            context.greet(peer, CheckpointAnnounced(*newest, manifest=known_manifests(context).get(newest, b"")))
+        self.peers_changed()
+
+    def peer_lost(self, peer: str) -> None:
+        """Other holders of the commit write its parts."""
+        for progress in filter(None, (self._now, self._watched)):
+            progress.is_interrupted |= peer in progress.holders
+        self.peers_changed()
+
+    def peers_changed(self) -> None:
+        """A participant came, left or moved: take over its parts, and repeat what it may have missed."""
+        now = self._now
+        if now is None:
+            return
+        self._report_progress(now)
+        self._parts.take_over(self._now)
+        self._advance(self._now)
+
+    def _report_progress(self, now: CheckpointProgress) -> None:
+        for part in sorted(now.mine):
+            self._parts.report(now, part)
+        if (mine := now.stages.get(now.stage)) is not None and self._writers.is_our_turn(now, now.writers):
+            self._context.send_members(StageComplete(*now.place, now.stage, mine))
+
+
+def _in_order(receipts: dict[int, bytes]) -> tuple[bytes, ...]:
+    return tuple(receipts[number] for number in sorted(receipts))

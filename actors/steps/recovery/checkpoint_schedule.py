@@ -1,0 +1,213 @@
+"""Which commits get a checkpoint, and which checkpoints exist.
+
+    a writer is busy ─> StillSaving (to the leader, before its ReadyToCommit) ─> StillSaving (to all, before the vote)
+
+All writers must skip the same checkpoints, so they follow the leader and not what they see themselves. Only work in
+progress is reported. So a checkpoint that nobody can complete any more holds up no later one, and needs no deadline.
+A member that misses the message begins a checkpoint in vain, which costs nothing else.
+"""
+
+from __future__ import annotations
+
+from actors.run_events.checkpoints import CheckpointElsewhere, SaveSkipped
+from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
+from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, StillSaving
+from actors.steps.shared import effects, events
+from actors.steps.shared.checkpoint_rules import (
+    HASH_BYTES,
+    has_store,
+    known_manifests,
+    may_become_best,
+    note_manifest,
+    without_store,
+    writers,
+)
+from actors.steps.shared.setup import is_due
+from actors.steps.shared.step_state import StepContext
+
+
+class CheckpointSchedule:
+    """Tells `CheckpointSaver` whether a commit gets a checkpoint."""
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        self._word: StillSaving | None = None
+        """The newest one that the leader has passed on."""
+        self._skipped: SaveSkipped | None = None
+        """The checkpoint of the newest commit, if it is skipped unless its validation loss is the best."""
+        self._owes_change = False
+        """Whether the checkpoint after a change of settings was skipped. A resume would undo that change."""
+
+    def report(self, saving: int, length: int) -> None:
+        """Tell the leader of this participant's work on a checkpoint, if another is due after `length` steps."""
+        context = self._context
+        commit = context.step + length
+        if context.step < context.last_step and self._is_due(commit, length):
+            context.send(context.leader.peer_id, StillSaving(context.timeline, commit, saving))
+
+    def receive(self, peer: str, message: StillSaving) -> None:
+        """Take the leader's word. As the leader, pass the first report of a step on to all."""
+        context = self._context
+        leader = context.leader.peer_id
+        if context.me.peer_id != leader:
+            if peer == leader:
+                self._word = message
+            return
+        is_current = message.timeline == context.timeline and message.saving <= context.step < message.commit
+        is_known = self._word is not None and self._is_about(self._word, message.commit)
+        if is_current and not is_known and message.saving > context.saved.newest_checkpoint[1]:
+            self._word = message
+            context.send_members(message)
+
+    def begins(self, decision: Decision) -> bool:
+        """Return whether the commit of a new decision gets a checkpoint now. If that is skipped, the user is told."""
+        context = self._context
+        commit = decision.step
+        record = decision.record
+        if self._skipped is not None and self._skipped.commit != context.saved.assigned[1]:
+            context.notify(self._skipped)
+        self._skipped = None
+        if record is None or not context.setup.checkpoint_interval or commit <= context.setup.first_commit:
+            return False
+        length = len(record.local_steps.losses) if record.local_steps is not None else 1
+        if not self._is_due(commit, length):
+            return False
+        saving = self.earlier_save()
+        if saving is None or commit == context.last_step:
+            self._owes_change = False
+            return True
+        if may_become_best(context, commit):
+            self._skipped = SaveSkipped(commit, saving)
+        elif not self._owes_change or is_due(context.setup.checkpoint_interval, commit - length + 1, length):
+            context.notify(SaveSkipped(commit, saving))
+        self._owes_change |= self._follows_change(commit, length)
+        return False
+
+    @property
+    def awaits_validation(self) -> bool:
+        """Whether the newest commit gets a checkpoint only if the leader asks for it, as the best so far."""
+        context = self._context
+        return self._skipped is not None and self._skipped.commit == context.step != context.saved.assigned[1]
+
+    def earlier_save(self) -> int | None:
+        """Return the commit whose checkpoint was still being written when the newest commit was decided, if any."""
+        context = self._context
+        word = self._word
+        if word is None or not self._is_about(word, context.step):
+            return None
+        if context.view.tolerated:  # a liar could otherwise keep the run from ever saving
+            is_open = context.saved.assigned[1] == word.saving > context.saved.newest_checkpoint[1]
+        else:
+            is_open = word.saving > context.decision.newest_checkpoint[1]
+        return word.saving if is_open else None
+
+    def _is_about(self, word: StillSaving, commit: int) -> bool:
+        return (word.timeline, word.commit) == (self._context.timeline, commit)
+
+    def _is_due(self, commit: int, length: int) -> bool:
+        context = self._context
+        # A leader that knew of no store has let its round pass the commit that was due.
+        if is_due(context.setup.checkpoint_interval, commit - length + 1, length):
+            return True
+        if commit == context.last_step or may_become_best(context, commit):
+            return True
+        return self._owes_change or self._follows_change(commit, length)
+
+    def _follows_change(self, commit: int, length: int) -> bool:
+        return any(change.step == commit - length for change in self._context.decision.changes)
+
+
+# Which checkpoints exist, as a participant learns it from announcements and from listings of the store.
+
+
+class KnownCheckpoints:
+    """Writes what is known of finished checkpoints into `context.saved`, for `CheckpointSaver`.
+
+    Where voters may lie, a peer's announcement is only a reason to list the store. Otherwise a false one would let
+    the run end without its last checkpoint.
+    """
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        self._announced: dict[str, tuple[int, int]] = {}
+        """Peer -> the newest checkpoint that was looked for in the store because of it."""
+        self._claimed: dict[str, tuple[int, int, bytes]] = {}
+        """Peer -> that checkpoint with the hash that it has named, if the run is sealed."""
+
+    def forget_peer(self, peer: str) -> None:
+        """Forget what a peer has announced."""
+        self._announced.pop(peer, None)
+        self._claimed.pop(peer, None)
+
+    def is_news(self, message: CheckpointAnnounced) -> bool:
+        """Whether an announcement is valid, and newer than the newest checkpoint. If not, it counts as ignored."""
+        context = self._context
+        place = (message.timeline, message.commit)
+        if not context.may_exist(place) or place <= context.saved.newest_checkpoint:
+            context.ignore("an impossible or known checkpoint")
+            return False
+        if context.setup.checkpoint.is_sealed and not message.failure and len(message.manifest) != HASH_BYTES:
+            context.ignore("a sealed checkpoint without the hash of its manifest")
+            return False
+        return True
+
+    def note(self, peer: str, message: CheckpointAnnounced) -> bool:
+        """Take an announcement that `is_news`, and return whether its checkpoint now counts as existing."""
+        context = self._context
+        place = (message.timeline, message.commit)
+        if message.failure:
+            context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
+            return False
+        if not context.setup.checkpoint_interval:
+            context.notify(CheckpointElsewhere(message.commit))
+            if has_store(context, peer):
+                context.saved.announced = max(context.saved.announced, place)
+        if context.view.tolerated and peer != context.me.peer_id:
+            if place > self._announced.get(peer, NO_CHECKPOINT):
+                self._announced[peer] = place
+                self._claimed[peer] = (*place, message.manifest)
+                if context.setup.checkpoint_interval:
+                    context.out.append(effects.ListCheckpoints())
+            return False
+        context.saved.newest_checkpoint = place
+        note_manifest(context, place, message.manifest)
+        return True
+
+    def list_again(self) -> None:
+        """Look for announced checkpoints again. In a club, the copy of a manifest may come after its announcement."""
+        context = self._context
+        is_awaited = max(self._announced.values(), default=NO_CHECKPOINT) > context.saved.newest_checkpoint
+        if is_awaited and context.setup.checkpoint_interval:
+            context.out.append(effects.ListCheckpoints())
+
+    def take_listing(self, event: events.CheckpointsListed) -> None:
+        """Take the checkpoints in the store, without those of abandoned timelines and earlier runs.
+
+        A sealed one counts only with the manifest that a decision or a member has named.
+        """
+        context = self._context
+        found = event.found
+        if context.setup.checkpoint.is_sealed:
+            is_own = context.setup.checkpoint.keepers and not context.view.tolerated  # only members add to it
+            claimed = set(event.manifests if is_own else self._claimed.values())
+            for timeline, commit, manifest in sorted(set(event.manifests) & claimed):
+                note_manifest(context, (timeline, commit), manifest)
+            if is_own:  # decisions name only the last few, of which none may be whole
+                oldest = min(context.saved.manifests, default=NO_CHECKPOINT)
+                context.saved.older_manifests = {one[:2]: one[2] for one in event.manifests if one[:2] < oldest}
+            found = tuple(place for place, one in known_manifests(context).items() if (*place, one) in event.manifests)
+        context.saved.listed_at = context.now
+        context.saved.listed_checkpoints = tuple(place for place in found if context.may_exist(place))
+        context.saved.newest_checkpoint = max([context.saved.newest_checkpoint, *context.saved.listed_checkpoints])
+
+    def is_settled(self, commit: int) -> bool:
+        """Whether a commit's checkpoint exists, or has failed. Without a store, others' word is taken for it."""
+        context = self._context
+        place = (context.timeline_of(commit), commit)
+        if place <= max(context.saved.newest_checkpoint, context.saved.failed_checkpoint):
+            return True
+        if context.setup.checkpoint_interval:
+            return False
+        announced = any(place <= said for peer, said in self._announced.items() if has_store(context, peer))
+        holders = writers(context, context.decision.holders)
+        return announced or not holders or bool(without_store(context, holders))

@@ -1,0 +1,429 @@
+"""Fetches a state, an average or a file from several peers at once, in chunks that are checked one by one.
+
+Each chunk is requested once, from the provider with the fewest outstanding chunks. If a provider is lost, its
+outstanding chunks are requested from others. A chunk may come from any provider, as its hash decides. In a run
+with holders, providers that are done are also asked for the last chunks of the others, as in BitTorrent's endgame.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from actors.steps.averaging.formats import AverageFormat
+from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateOffer, TransferKind
+from actors.steps.shared.arrays import HASH_BYTES, SMALLEST, Chunk, Float32, digest, largest_chunk
+
+# States and averages in chunks that are checked one by one.
+
+
+MAX_PROVIDERS = 3
+"""Replicas that one participant of a large mesh asks at a time."""
+MAX_CHUNKS = 2048
+"""Chunks of one state while they are smaller than `CHUNK` elements."""
+
+
+def state_chunk_size(length: int, smallest: int = SMALLEST) -> int:
+    """Return the elements of the chunks of a state.
+
+    Args:
+        length: elements of the state.
+        smallest: elements of a chunk at least.
+    """
+    return min(largest_chunk(length), max(smallest, -(-length // MAX_CHUNKS)))
+
+
+@dataclass(frozen=True)
+class Chunking:
+    """How a vector is cut."""
+
+    length: int
+    """Elements of the vector."""
+    size: int
+    """Elements of all chunks but the last."""
+
+    @property
+    def count(self) -> int:
+        """How many chunks there are."""
+        return -(-self.length // self.size)
+
+    def elements(self, chunk: int) -> int:
+        """Elements of chunk number `chunk`; 0 where there is none."""
+        return max(0, min(self.size, self.length - chunk * self.size)) if chunk >= 0 else 0
+
+    def cut(self, values: Float32, chunk: int) -> Float32:
+        """Chunk number `chunk` of a vector; a view."""
+        return values[chunk * self.size : (chunk + 1) * self.size]
+
+    def hashes(self, values: Float32) -> tuple[bytes, ...]:
+        """Hash of each chunk of a vector."""
+        return tuple(digest(self.cut(values, chunk)) for chunk in range(self.count))
+
+    def fits(self, hashes: Sequence[bytes]) -> bool:
+        """Whether these can be the hashes of such a vector."""
+        return self.length > 0 and len(hashes) == self.count and all(len(one) == HASH_BYTES for one in hashes)
+
+
+def weights_chunking(nbytes: int) -> Chunking:
+    """Return how frozen weights of any type are cut: their bytes count as a vector of float32."""
+    length = -(-nbytes // 4)
+    return Chunking(length, state_chunk_size(length))
+
+
+class ChunksInMemory:
+    """Implements `ChunkSource` with a vector that is in memory.
+
+    Args:
+        values: the vector.
+        size: elements of a chunk.
+        hashes: of all chunks, if they are known.
+    """
+
+    def __init__(self, values: Float32, size: int = SMALLEST, hashes: tuple[bytes, ...] = ()) -> None:
+        self._values = values
+        self._chunking = Chunking(len(values), size)
+        self.hashes = hashes or self._chunking.hashes(values)
+        """The hash of each chunk."""
+
+    def read(self, chunk: int) -> Float32:
+        """Return a chunk; a view."""
+        return self._chunking.cut(self._values, chunk)
+
+
+@dataclass(frozen=True)
+class RoundedChunks:
+    """Implements `ChunkSource` with the bytes of a rounded average."""
+
+    codes: tuple[Chunk, ...]
+    hashes: tuple[bytes, ...]
+
+    def read(self, chunk: int) -> Chunk:
+        """Return the bytes of a chunk."""
+        return self.codes[chunk]
+
+
+# A state or an average that is fetched from several replicas at once. Every chunk is checked by its hash.
+
+
+WINDOW = 4
+"""Outstanding chunks of one provider: enough to keep its link busy, too few to fill its queue."""
+
+
+class ChunkRequests:
+    """What is requested, and what is here.
+
+    Args:
+        chunking: how it is cut.
+        began: the time, in seconds.
+    """
+
+    def __init__(self, chunking: Chunking, began: float = 0.0) -> None:
+        self.began = began
+        """When it was offered first."""
+        self._chunking = chunking
+        self.providers: list[str] = []
+        """Replicas that offered it."""
+        self._here: set[int] = set()
+        self._first_missing = 0
+        self._asked: dict[int, str] = {}
+        """Chunk -> provider that was asked for it."""
+        self._also_asked: dict[int, set[str]] = {}
+        """Outstanding chunk -> the further providers that were asked for it."""
+
+    @property
+    def complete(self) -> bool:
+        """Whether all chunks are here."""
+        return len(self._here) == self._chunking.count
+
+    @property
+    def begun(self) -> bool:
+        """Whether any chunk is here."""
+        return bool(self._here)
+
+    @property
+    def outstanding(self) -> set[str]:
+        """Providers with outstanding chunks."""
+        return set(self._asked.values())
+
+    def ask(self, usable: Collection[str], load: dict[str, int], window: int = WINDOW) -> list[tuple[str, int]]:
+        """Return the requests to send, as (provider, chunk). `load` counts the outstanding chunks of each provider, and
+        is updated."""
+        able = [peer for peer in self.providers if peer in usable]
+        out = []
+        for chunk in range(self._first_missing, self._chunking.count) if able else ():
+            if chunk in self._here or chunk in self._asked:
+                continue
+            provider = min(able, key=lambda peer: load.get(peer, 0))
+            if load.get(provider, 0) >= window:
+                break
+            load[provider] = load.get(provider, 0) + 1
+            self._asked[chunk] = provider
+            out.append((provider, chunk))
+        return out
+
+    def ask_again(self, peer: str) -> int | None:
+        """Return a chunk that others owe, to request from a provider that has just delivered and has nothing left."""
+        is_all_asked = len(self._here) + len(self._asked) == self._chunking.count
+        if not is_all_asked or peer not in self.providers or peer in self.outstanding:
+            return None
+        # What was requested last is at the end of its provider's queue.
+        chunks = [chunk for chunk in reversed(self._asked) if peer not in self._also_asked.get(chunk, ())]
+        if not chunks:
+            return None
+        chunk = min(chunks, key=lambda chunk: len(self._also_asked.get(chunk, ())))
+        self._also_asked.setdefault(chunk, set()).add(peer)
+        return chunk
+
+    def owed(self, load: dict[str, int]) -> None:
+        """Add the outstanding chunks of each provider."""
+        for peer in self._asked.values():
+            load[peer] = load.get(peer, 0) + 1
+
+    def misses(self, chunk: int) -> bool:
+        """Whether there is such a chunk, and it is not here."""
+        return 0 <= chunk < self._chunking.count and chunk not in self._here
+
+    def is_owed(self, chunk: int, peer: str) -> bool:
+        """Whether a chunk is outstanding at this provider."""
+        return self._asked.get(chunk) == peer
+
+    def fits(self, chunk: int, values: Float32) -> bool:
+        """Whether a chunk can be these values."""
+        return values.dtype == np.float32 and len(values) == self._chunking.elements(chunk)
+
+    def add(self, chunk: int) -> None:
+        """A chunk is here, and its hash is right."""
+        self._here.add(chunk)
+        while self._first_missing in self._here:
+            self._first_missing += 1
+        self._asked.pop(chunk, None)
+        self._also_asked.pop(chunk, None)
+
+    def without(self, peer: str) -> None:
+        """Drop a provider: its outstanding chunks are requested from others."""
+        self.providers = [provider for provider in self.providers if provider != peer]
+        self._asked = {chunk: provider for chunk, provider in self._asked.items() if provider != peer}
+
+    @property
+    def chunk_size(self) -> int:
+        """Elements of all chunks but the last."""
+        return self._chunking.size
+
+    @property
+    def nbytes(self) -> int:
+        """Bytes of all chunks."""
+        return 4 * self._chunking.length
+
+    @property
+    def here_bytes(self) -> int:
+        """Bytes of those that are here, rounded up to whole chunks."""
+        return min(self.nbytes, 4 * self.chunk_size * len(self._here))
+
+
+class ChunkFetch(ChunkRequests):
+    """The chunks of an offer, which has their hashes. Those of a state are on the local disk."""
+
+    def __init__(self, offer: StateOffer, chunking: Chunking, began: float = 0.0) -> None:
+        super().__init__(chunking, began)
+        self.offer = offer
+
+    def same(self, offer: StateOffer) -> bool:
+        """Whether an offer is of the same values."""
+        return offer == self.offer
+
+
+class AverageFetch(ChunkFetch):
+    """Keeps the values in memory, as they are applied soon."""
+
+    def __init__(self, offer: StateOffer, chunking: Chunking, began: float = 0.0) -> None:
+        super().__init__(offer, chunking, began)
+        self.values: Float32 = np.empty(chunking.length, np.float32)
+        """Complete when `complete` is true."""
+        self.writing: dict[int, dict[str, Chunk]] = {}
+        """Chunk that a thread writes -> sender -> a further copy. These wait, since the first may be damaged."""
+
+    def take(self, chunk: int, values: Chunk) -> bool:
+        """Add a chunk that is missing and fits; return False if its hash is wrong."""
+        is_intact = self.write(chunk, values)
+        if is_intact:
+            self.add(chunk)
+        return is_intact
+
+    def write(self, chunk: int, values: Chunk) -> bool:
+        """Put such a chunk into `values`, in any thread; return False if its hash is wrong."""
+        if digest(values) != self.offer.chunks[chunk]:
+            return False
+        self._put(chunk, values)
+        return True
+
+    def _put(self, chunk: int, values: Chunk) -> None:
+        self._chunking.cut(self.values, chunk)[:] = values
+
+
+class RoundedFetch(AverageFetch):
+    """Decodes each chunk when it arrives, to the bits that the replicas have applied."""
+
+    def __init__(self, offer: StateOffer, format_: AverageFormat, began: float = 0.0) -> None:
+        super().__init__(offer, Chunking(format_.count, 1), began)
+        self._format = format_
+        self.values = np.empty(format_.length, np.float32)
+
+    def fits(self, chunk: int, values: Chunk) -> bool:
+        """Whether a chunk can be these bytes: one rounded sum, or the parts of two replicas."""
+        return self._format.fits(chunk, values, terms=2)
+
+    def _put(self, chunk: int, values: Chunk) -> None:
+        self.values[self._format.span(chunk)] = self._format.values(chunk, values)
+
+
+class Transfers:
+    """Iterating yields averages first, because replicas provide them for a short time only."""
+
+    def __init__(self) -> None:
+        self.state: ChunkFetch | None = None
+        self.averages: dict[int, AverageFetch] = {}
+        """Commit -> the fetch of the average that leads to it."""
+
+    def __iter__(self) -> Iterator[ChunkFetch]:
+        yield from [self.averages[commit] for commit in sorted(self.averages)]
+        if self.state is not None:
+            yield self.state
+
+    def find(self, part: TransferKind, commit: int) -> ChunkFetch | None:
+        """Return the transfer of a state or an average; None if it is not being fetched."""
+        return next((one for one in self if (one.offer.part, one.offer.commit) == (part, commit)), None)
+
+    def following(self, commit: int) -> AverageFetch | None:
+        """Return the average that leads on from a commit; None if none is being fetched."""
+        return next((one for one in self.averages.values() if 0 <= commit == one.offer.commit - one.offer.length), None)
+
+    def begin_state(self, fetch: ChunkFetch) -> None:
+        """Fetch a state instead of an earlier one. Averages that lead to it are not needed."""
+        self.state = fetch
+        self.averages = {commit: one for commit, one in self.averages.items() if commit > fetch.offer.commit}
+
+    @property
+    def provided(self) -> bool:
+        """Whether any replica provides anything of it."""
+        return any(one.providers for one in self)
+
+    def without(self, peer: str) -> None:
+        """Drop a provider: its outstanding chunks are requested from others."""
+        for one in self:
+            one.without(peer)
+
+    def without_silent_providers(self) -> None:
+        """Drop providers with outstanding chunks."""
+        for one in self:
+            for peer in one.outstanding:
+                one.without(peer)
+
+    def requests(self, reachable: Collection[str]) -> list[tuple[str, ChunkRequest]]:
+        """Return the requests to send, each with its provider."""
+        load: dict[str, int] = {}
+        for one in self:
+            one.owed(load)
+        return [
+            (provider, ChunkRequest(one.offer.part, one.offer.commit, chunk))
+            for one in self
+            for provider, chunk in one.ask(reachable, load)
+        ]
+
+    def clear(self) -> None:
+        """Drop everything."""
+        self.state = None
+        self.averages.clear()
+
+
+# Bytes that are fetched from peers into memory: a roster, a tokenizer, or a file of a checkpoint.
+#
+# States and frozen weights use the same messages and the same `ChunkRequests`, but go to the disk chunk by chunk.
+
+
+PAGE_BYTES = 32 << 10
+"""The size of a chunk that travels with the control messages. Larger ones would delay votes on a slow uplink."""
+FILE_CHUNK_BYTES = 256 << 10
+"""The size of a chunk of a file, which travels in the background."""
+_AHEAD_S = 0.25
+"""A file is requested this far ahead, at the rate at which it has come. That covers any round trip, so a fast line is
+filled. More would keep small files waiting behind it on a slow one."""
+_WIDEST_WINDOW = 64
+
+
+def page(request: ChunkRequest, data: bytes) -> ChunkPage:
+    """Return the answer to a request for a part of these bytes. Without bytes, it says that they are not here."""
+    start = request.chunk * PAGE_BYTES
+    return ChunkPage(request.part, request.name, request.chunk, data[start : start + PAGE_BYTES] if start >= 0 else b"")
+
+
+class Download(ChunkRequests):
+    """Asks one provider at a time, since only the whole has a hash. One that fails or is silent is dropped.
+
+    Args:
+        part: what kind of bytes they are.
+        name: their hash, by which providers find them.
+        length: their number.
+        patience_s: the time that a provider has for the next chunk.
+    """
+
+    def __init__(self, part: TransferKind, name: bytes, length: int, patience_s: float) -> None:
+        super().__init__(Chunking(length, FILE_CHUNK_BYTES if part is TransferKind.FILE else PAGE_BYTES))
+        self.part = part
+        self.name = name
+        self.length = length
+        self._patience_s = patience_s
+        self._chunks: dict[int, bytes] = {}
+        self.senders: set[str] = set()
+        """The peers that have sent the chunks that are here."""
+        self._refused: set[str] = set()
+        self.due = 0.0
+        """When the provider that is asked counts as silent."""
+
+    def offered(self, peers: Iterable[str]) -> None:
+        """Add providers, which are asked after the known ones."""
+        self.providers = list(dict.fromkeys([*self.providers, *(one for one in peers if one not in self._refused)]))
+
+    def requests(self, now: float) -> list[tuple[str, ChunkRequest]]:
+        """Return the requests to send, each with its provider. Without `providers` afterwards, it has failed."""
+        for peer in self.outstanding if now >= self.due else ():
+            self.without(peer)
+        if not self.outstanding:
+            self.due = now + self._patience_s
+            if not self.begun:
+                self.began = now
+        load: dict[str, int] = {}
+        self.owed(load)
+        asked = self.ask(self.providers[:1], load, self._window(now))
+        return [(peer, ChunkRequest(self.part, 0, chunk, self.name)) for peer, chunk in asked]
+
+    def _window(self, now: float) -> int:
+        """Pages travel with the control messages, so their window stays small."""
+        if self.part is not TransferKind.FILE or now <= self.began:
+            return WINDOW
+        chunks_per_s = len(self._chunks) / (now - self.began)
+        return max(WINDOW, min(_WIDEST_WINDOW, int(chunks_per_s * _AHEAD_S)))
+
+    def take(self, now: float, peer: str, chunk: int, data: bytes) -> None:
+        """Take an answer, if it was asked for."""
+        if not self.is_owed(chunk, peer):
+            return
+        if len(data) != self._chunking.elements(chunk):
+            self.without(peer)
+            return
+        self._chunks[chunk] = data
+        self.due = now + self._patience_s
+        self.senders.add(peer)
+        self.add(chunk)
+
+    def data(self) -> bytes:
+        """Return all bytes of a complete download. The caller compares their hash."""
+        return b"".join(self._chunks[chunk] for chunk in sorted(self._chunks))
+
+    def again(self) -> Download:
+        """Return a new download without those who have sent these bytes, because they are wrong."""
+        other = Download(self.part, self.name, self.length, self._patience_s)
+        other._refused = self._refused | self.senders
+        other.offered(self.providers)
+        return other

@@ -1,0 +1,300 @@
+"""Snapshots of this stage on the local disk, and restoring them or a checkpoint."""
+
+from __future__ import annotations
+
+from actors.run_events.parameters import CheckpointNotLoaded, SnapshotRestored
+from actors.steps.averaging.formats import ExactFormat
+from actors.steps.consensus.decision import UnusableCheckpoint
+from actors.steps.recovery.deadlines import await_load
+from actors.steps.shared.arrays import KeptGradient
+from actors.steps.shared.effects import AppliedRound, DeleteSnapshot, FetchCheckpoint, LoadSnapshot, SaveSnapshot
+from actors.steps.shared.events import CheckpointUnusable, KeysNotGiven, SnapshotsListed, StateRestored
+from actors.steps.shared.founders import is_contributor
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.parameter_hashes import note_hash
+from actors.steps.shared.part import Part, on_event, on_timer
+from actors.steps.shared.setup import is_due
+from actors.steps.shared.step_state import StepContext
+
+FETCH_FLOORS = 180.0
+"""Shortest timeouts that loading a stage from the checkpoint store may take: an hour if that is twenty seconds."""
+_STORE_BYTES_PER_S = 4e6
+"""It may take a further second for this many bytes of the stage's memory, since the store may be far away."""
+RETRY_FLOORS = 2.0
+"""After the store has failed, a checkpoint is tried again after this many shortest timeouts. Meanwhile replicas can
+provide the state, and the leader can admit a newcomer that reaches the store."""
+LONGEST = 400
+"""Characters of a reason that is sent to others."""
+
+
+class LocalSnapshots(Part):
+    """Saves and restores states of this participant's stage."""
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._asked = -1
+        """The commit whose snapshot was requested last."""
+        self._earlier: int | None = None
+        """The commit of the snapshot that is being restored, if it is older than the step under way."""
+        self._dropped: set[tuple[int, int]] = set()
+
+    def decided(self, change: DecisionChange) -> None:
+        """Snapshots of another stage, or of an abandoned timeline, are useless."""
+        if change.stage_changed:
+            self._context.saved.snapshots = frozenset()
+            self.shards_lost()
+        elif change.rolled_back:
+            self.tidy()
+
+    @on_event(SnapshotsListed)
+    def listed(self, event: SnapshotsListed) -> None:
+        """These are on the disk. If the one that is being restored is not among them, it could not be read."""
+        context = self._context
+        context.saved.snapshots = event.snapshots
+        self.tidy()
+        is_there = self._can_restore() or self._earlier in context.rollback_candidates
+        if context.timeouts.is_running(("load",)) and context.held.restoring and not is_there:
+            context.held.restoring = False
+            context.timeouts.cancel(("load",))
+        if not context.ready:
+            context.parameters_changed()
+
+    def tidy(self) -> None:
+        """Delete snapshots of abandoned timelines, so that the newest useful ones are kept."""
+        context = self._context
+        for timeline, commit in sorted(context.saved.snapshots - self._dropped):
+            if timeline <= context.timeline and timeline != context.timeline_of(commit):
+                self._dropped.add((timeline, commit))
+                context.out.append(DeleteSnapshot(timeline, commit))
+
+    def parameters_ready(self) -> None:
+        """Save a snapshot, if it is due."""
+        context = self._context
+        context.held.is_fresh = False
+        every = self._interval()
+        commit = context.held.commit
+        length = context.setup.rounds.length(commit)  # the same for all stages, however the round ends
+        due = every > 0 and (is_due(every, commit, length) or commit == context.setup.first_commit)
+        if not due or commit in (self._asked, *context.rollback_candidates):
+            return
+        self._asked = commit
+        context.out.append(SaveSnapshot(context.timeline_of(commit), commit, self._round() if every == 1 else None))
+
+    def _round(self) -> AppliedRound | None:
+        """Return the average that may be stored in the place of the state."""
+        context = self._context
+        last = context.held.applied
+        if not context.setup.spares_disks or last is None or isinstance(last.average, KeptGradient):
+            return None
+        step = last.commit - last.length
+        if context.setup.codec_steps.prepares(step):
+            return None
+        exact = ExactFormat(len(last.average), last.replicas)
+        chunks = last.codes or tuple(last.average[exact.span(chunk)] for chunk in range(exact.count))
+        return AppliedRound((context.timeline_of(step), step), chunks, exact.length, last.replicas, last.codec_learns)
+
+    def _interval(self) -> int:
+        """Return the steps between two snapshots; 0 for none.
+
+        Holders write one in every round, and only the newest few are kept. The other founders keep pace, because a
+        return to snapshots needs the same commit of every stage.
+        """
+        context = self._context
+        every = context.setup.snapshot_interval
+        me = context.me.peer_id
+        if not context.setup.layout.has_holders or is_contributor(context, me):
+            return every
+        return 1 if every or context.is_holder(me) else 0
+
+    def parameters_missing(self) -> None:
+        """Restore them, if the shards can take them now."""
+        if self._context.held.built and not self._context.held.loading:
+            self.restore()
+
+    def restore(self) -> bool:
+        """Load the state that the step needs, or a holder's newest one; return whether one is on its way."""
+        context = self._context
+        if context.held.restoring:
+            return True
+        self._earlier = None
+        if self._can_restore():
+            self._load(context.step)
+        elif (source := self._source()) is not None and self._may_fetch(source):
+            context.out.append(FetchCheckpoint(*source, context.step == context.setup.first_commit))
+            text = f"{context.me.name} did not get commit {context.step} from the checkpoint store"
+            context.timeouts.after(context.now, ("fetch",), self._fetch_s(), text)
+        elif (earlier := context.snapshot_to_replay) is not None:
+            self._earlier = earlier
+            self._load(earlier)
+        else:
+            return False
+        context.held.restoring = True
+        context.held.commit = -1  # the shards hold neither the one nor the other meanwhile, nor after a failure
+        return True
+
+    def _fetch_s(self) -> float:
+        context = self._context
+        setup = context.setup
+        seconds = FETCH_FLOORS * setup.min_timeout_s + setup.needs(context.me.stage) / _STORE_BYTES_PER_S
+        return context.timeouts.growth("fetch") * seconds
+
+    def _load(self, commit: int) -> None:
+        context = self._context
+        context.out.append(LoadSnapshot(context.timeline_of(commit), commit))
+        await_load(context, context.setup.replay_s)
+
+    def _may_fetch(self, source: tuple[int, int]) -> bool:
+        """Whether a checkpoint is not known to be damaged, and the pause after a failure of the store is over."""
+        failure = self._context.saved.unusable_checkpoints.get(source)
+        return failure is None or not (failure.damaged or self._context.timeouts.is_running(("refetch",)))
+
+    def _can_restore(self) -> bool:
+        context = self._context
+        return (context.step > 0 or not context.held.initial) and context.step in context.rollback_candidates
+
+    def _source(self) -> tuple[int, int] | None:
+        """The checkpoint that the step under way began from, if any. Without a store, replicas provide it."""
+        context = self._context
+        if context.step == context.setup.first_commit and context.setup.resumed_timeline >= 0:
+            return context.setup.resumed_timeline, context.step
+        source = context.decision.resumed_from if context.setup.checkpoint_interval else None
+        return source if source is not None and source[1] == context.step else None
+
+    @on_event(CheckpointUnusable)
+    def fetch_failed(self, event: CheckpointUnusable) -> None:
+        """A checkpoint cannot be loaded here. A replica that could load it may provide the state."""
+        context = self._context
+        place = (event.timeline, event.commit)
+        failure = UnusableCheckpoint(event.reason[:LONGEST], event.damaged)
+        if context.saved.unusable_checkpoints.get(place) != failure:
+            context.notify(CheckpointNotLoaded(context.me.name, context.me.stage, event.commit, event.reason))
+        context.saved.unusable_checkpoints[place] = failure
+        context.held.restoring = False
+        context.timeouts.cancel(("fetch",))
+        if not event.damaged:
+            self._retry_later()
+        context.parameters_changed()
+
+    def _retry_later(self) -> None:
+        context = self._context
+        context.timeouts.after(context.now, ("refetch",), RETRY_FLOORS * context.setup.min_timeout_s, "")
+
+    @on_timer("refetch")
+    def retry(self, timer: str, text: str) -> None:
+        """Try the store again, unless that would interrupt the transfer from a replica that has the state."""
+        context = self._context
+        if context.ready or self._source() is None:
+            return
+        others = {one.peer_id for one in context.view.replicas(context.me.stage)} - {context.me.peer_id}
+        if others & context.plan.workers & context.peers.reachable:
+            self._retry_later()
+        else:
+            context.parameters_changed()
+
+    @on_event(KeysNotGiven)
+    def keys_not_given(self, event: KeysNotGiven) -> None:
+        """Ask again, or ask replicas if the run has gone on: trustees may come back, and the checkpoint is whole."""
+        context = self._context
+        context.held.restoring = False
+        context.timeouts.cancel(("fetch",))
+        context.parameters_changed()
+
+    @on_event(StateRestored)
+    def restored(self, event: StateRestored) -> None:
+        """The state is in the shards."""
+        context = self._context
+        if context.held.restoring:
+            context.held.restoring = False
+            context.timeouts.done(context.now, ("load",))
+            context.timeouts.cancel(("fetch",))
+            context.held.is_fresh = False
+            context.held.commit = event.commit
+            note_hash(context, event.parameter_hash)
+            context.saved.unusable_checkpoints = {
+                place: failure for place, failure in context.saved.unusable_checkpoints.items() if failure.damaged
+            }
+            context.notify(SnapshotRestored(context.me.name, event.commit))
+        context.parameters_changed()
+
+    def shards_lost(self) -> None:
+        """The shards are gone, with all that they were asked for."""
+        self._asked = -1
+        self._context.held.is_fresh = True
+        self._context.held.restoring = False
+        self._context.timeouts.cancel(("fetch",))
+
+
+# Where members come back, a pause may last a night and end with a power cut. So each saves the commit of the pause.
+
+
+# A snapshot that has failed is tried again: on any occasion after the first time, else after the second.
+REPEAT_S = 15.0
+RETRY_S = 300.0
+
+
+class PauseSnapshots(Part):
+    """Writes snapshots beside those that `train.local_snapshot_interval` asks for."""
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._asked: SaveSnapshot | None = None
+        self._asked_at = 0.0
+
+    def save_now(self) -> bool:
+        """Write a snapshot of the newest commit. Return whether it is on the disk, or there is nothing to save."""
+        context = self._context
+        commit = self._context.step
+        # A newcomer that has yet to hear a decision is at step -1.
+        if not context.setup.trains or commit < 0 or commit in context.rollback_candidates:
+            return True
+        if not context.ready:
+            return context.held.applying is None
+        effect = SaveSnapshot(context.timeline_of(commit), commit)
+        if effect != self._asked or context.now >= self._asked_at + REPEAT_S:
+            self._asked = effect
+            self._asked_at = context.now
+            context.out.append(effect)
+        return False
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the run stops, or lacks a quorum or a stage."""
+        context = self._context
+        served = {one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
+        return bool(context.peers.stopping) or not context.has_quorum or len(served) < context.setup.stages
+
+    def _save_if_paused(self) -> None:
+        context = self._context
+        is_last = context.step == context.last_step and not context.finished  # it waits for its checkpoint's keepers
+        if (self.is_paused or is_last) and context.step > context.setup.first_commit and not self.save_now():
+            context.timeouts.after(context.now, ("resave",), RETRY_S, "")
+
+    @on_timer("resave")
+    def retry(self, timer: str, text: str) -> None:
+        """The disk may have room again."""
+        self._save_if_paused()
+
+    def slot_begun(self) -> None:
+        """The view may have lost a stage."""
+        self._save_if_paused()
+
+    def parameters_ready(self) -> None:
+        """The last commit before a pause may have been applied only now."""
+        self._save_if_paused()
+
+    def peer_lost(self, peer: str) -> None:
+        """The run may need it."""
+        self._save_if_paused()
+
+    def checkpoints_changed(self) -> None:
+        """A stop may have ordered its checkpoint."""
+        self._save_if_paused()
+
+    def decided(self, change: DecisionChange) -> None:
+        """Another stage has other snapshots."""
+        if change.stage_changed:
+            self._asked = None
+
+    def shards_lost(self) -> None:
+        """The request is lost with them."""
+        self._asked = None

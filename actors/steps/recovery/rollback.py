@@ -1,0 +1,392 @@
+"""The earlier commit to which a run returns: after a lost stage, after a loss spike, or by its trustees' order.
+
+Replicas with different parameters, and no majority among them, also repeat the steps since they last agreed. The
+hashes of every earlier commit were compared, and are in a signed decision. If the replicas differ again, the optimizer
+state in that snapshot may be damaged already, so each further attempt goes back further.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+
+from actors.migrations.levels import LAST_LEVEL
+from actors.run_events.steering import ChosenCheckpointMissing, LossSpiked, SpikeTrained
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
+from actors.steps.consensus.leader_messages import ReadyToCommit
+from actors.steps.consensus.membership_messages import AdmissionRequest
+from actors.steps.consensus.timeline import MAX_ROLLBACKS
+from actors.steps.pipeline.member_reports import MemberReports
+from actors.steps.recovery.admission_queue import AdmissionQueue
+from actors.steps.shared.checkpoint_rules import best_after_rollback, known_manifests, manifests_to_name, without_store
+from actors.steps.shared.effects import ListCheckpoints
+from actors.steps.shared.founders import founders_among, is_contributor, is_overdue_source, is_trusted_source
+from actors.steps.shared.stage_assignment import may_hold
+from actors.steps.shared.steering_rules import (
+    changes_at,
+    commit_to_return_to,
+    is_valid,
+    losses_before,
+    may_skip,
+    samples_until,
+)
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.voter_choice import new_member, with_voters
+from sharding.plan.steering import Change
+from sharding.train_config import LostStagePolicy
+
+LIAR_INTERVALS = 10
+"""If voters may lie, rollbacks within this many snapshot intervals count as attempts in the same dispute. Otherwise a
+replica could make the run repeat steps after every commit."""
+
+
+@dataclass(frozen=True)
+class NoRollback:
+    """Why the run cannot return to an earlier commit."""
+
+    reason: str
+
+
+def lost_stages(context: StepContext, member_reports: MemberReports, missing: Collection[int]) -> list[int]:
+    """Return those of the missing stages whose parameters no member can hold any more.
+
+    A member may hold them if it cannot be reached or has not reported yet, if it was excluded from this step, or if it
+    has the commit on its disk. In a run with holders, contributors do not count.
+    """
+    return [
+        stage
+        for stage in missing
+        if not any(_may_hold(context, member_reports, member) for member in context.view.replicas(stage))
+    ]
+
+
+def _may_hold(context: StepContext, member_reports: MemberReports, member: Voter) -> bool:
+    peer = member.peer_id
+    report = member_reports.reports.get(member.peer_id)
+    if (
+        peer in context.peers.gone
+        or not is_trusted_source(context, peer)
+        or is_overdue_source(context, peer, member.stage)
+    ):
+        return False
+    if peer not in context.peers.reachable or report is None:
+        return True
+    return report.commit == context.step or context.step in report.snapshots or report.restoring
+
+
+def snapshot_commits(
+    context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue
+) -> dict[int, dict[int, set[str]]]:
+    """Return stage -> commit -> reachable members and joiners with a snapshot of it."""
+    found: dict[int, dict[int, set[str]]] = {stage: {} for stage in range(context.setup.stages)}
+    for member in context.view.members:
+        report = None if is_contributor(context, member.peer_id) else member_reports.reports.get(member.peer_id)
+        for commit in report.snapshots if report is not None and member.peer_id in context.peers.reachable else ():
+            found[member.stage].setdefault(commit, set()).add(member.peer_id)
+    for peer, join in admission_queue.joiners.items():
+        if _may_enter(context, peer, join):
+            for commit in join.report.snapshots:
+                found[join.stage].setdefault(commit, set()).add(peer)
+    return found
+
+
+def snapshot_rollback(
+    context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue, lost: Collection[int]
+) -> Decision | NoRollback:
+    """Return to the newest commit of which each stage has a snapshot."""
+    snapshots = snapshot_commits(context, member_reports, admission_queue)
+    common = set.intersection(*({commit for commit in found if commit <= context.step} for found in snapshots.values()))
+    if common:
+        commit = max(common)
+        return _rollback(context, admission_queue, {stage: snapshots[stage][commit] for stage in lost}, commit, None)
+    if empty := [str(stage) for stage, commits in snapshots.items() if not commits]:
+        return NoRollback(f"no reachable participant has a snapshot of stage {', '.join(empty)}")
+    return NoRollback("there is no commit of which each stage has a snapshot")
+
+
+def checkpoint_rollback(
+    context: StepContext,
+    member_reports: MemberReports,
+    admission_queue: AdmissionQueue,
+    lost: Collection[int],
+    *,
+    listed: bool = False,
+    commit: int | None = None,
+) -> Decision | NoRollback:
+    """Return to the newest checkpoint that all participants can use.
+
+    listed: the store was listed after the loss. The list has all checkpoints but those after which the training had
+    diverged; participants know only that a checkpoint exists.
+    commit: only the checkpoint of this commit will do.
+    """
+    reports = {peer: member_reports.reports[peer] for peer in founders_among(context, member_reports.reports)}
+    known = list(context.saved.listed_checkpoints)
+    if not listed:
+        known += [context.saved.newest_checkpoint, *(report.newest_checkpoint for report in reports.values())]
+    usable = {place for place in known if context.may_exist(place) and place[1] <= context.step}
+    if context.setup.checkpoint.is_sealed:
+        usable &= known_manifests(context).keys()
+    if context.setup.resumed_timeline >= 0:
+        usable.add((context.setup.resumed_timeline, context.setup.first_commit))
+    damaged = {name for one in reports.values() for name, why in one.unusable_checkpoints.items() if why.damaged}
+    usable = {place for place in usable if f"{place[0]}/{place[1]}" not in damaged}
+    if commit is not None and not (usable := {place for place in usable if place[1] == commit}):
+        return NoRollback(f"the members have no checkpoint of commit {commit}")
+    if not usable:
+        begins_again = listed and not known and _initial_rollback(context, member_reports, admission_queue, lost)
+        return begins_again or NoRollback("there is no checkpoint that all participants can use")
+    timeline, commit = max(usable)
+    found = _candidates(context, member_reports, admission_queue, lost)
+    empty = {stage for stage, peers in found.items() if not peers}
+    if context.setup.checkpoint_interval:  # every stage gives up what it holds, so each needs a way back
+        serving = {one.peer_id: one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
+        serving |= {peer: stage for stage, peers in found.items() for peer in peers}
+        snapshots = snapshot_commits(context, member_reports, admission_queue)
+        empty |= {stage for stage in without_store(context, serving) if commit not in snapshots[stage]}
+    if empty:
+        stages = ", ".join(map(str, sorted(empty)))
+        return NoRollback(f"no reachable participant can load the checkpoint of commit {commit} for stage {stages}")
+    if waiting := _awaits_store(context, member_reports, set().union(*found.values()), (timeline, commit)):
+        return waiting
+    return _rollback(context, admission_queue, found, commit, (timeline, commit))
+
+
+def _awaits_store(
+    context: StepContext, member_reports: MemberReports, candidates: set[str], place: tuple[int, int]
+) -> NoRollback | None:
+    """Return the reason to wait if the run is at this checkpoint already, and members still try to read it.
+
+    Another rollback would only help if it admitted a newcomer.
+    """
+    if context.decision.resumed_from != place or context.step != place[1] or candidates - context.view.peers:
+        return None
+    for peer in sorted(candidates):
+        if why := member_reports.reports[peer].unusable_checkpoints.get(f"{place[0]}/{place[1]}"):
+            return NoRollback(f"{context.name(peer)} keeps trying to load its checkpoint: {why.reason}")
+    return None
+
+
+def _candidates(
+    context: StepContext,
+    member_reports: MemberReports,
+    admission_queue: AdmissionQueue,
+    lost: Collection[int],
+    holding: int | None = None,
+) -> dict[int, set[str]]:
+    """Return lost stage -> reachable members and joiners that can serve it; with `holding`, those with that commit."""
+    found: dict[int, set[str]] = {stage: set() for stage in lost}
+    for member in context.view.members:
+        report = member_reports.reports.get(member.peer_id) if member.peer_id in context.peers.reachable else None
+        if member.stage in found and report is not None and holding in (None, report.commit):
+            found[member.stage].add(member.peer_id)
+    for peer, join in admission_queue.joiners.items():
+        if join.stage in found and holding in (None, join.report.commit) and _may_enter(context, peer, join):
+            found[join.stage].add(peer)
+    return {stage: set(founders_among(context, peers)) for stage, peers in found.items()}
+
+
+def _initial_rollback(
+    context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue, lost: Collection[int]
+) -> Decision | NoRollback | None:
+    """Return to commit 0 once new shards of each lost stage hold it; None for a run that cannot begin again.
+
+    After two intervals of checkpoints and of snapshots, having neither is a fault, for which the run does not give up
+    all its steps. In a full fine-tuning, other stages may have no participant that can read the pretrained weights.
+    """
+    setup = context.setup
+    interval = max(setup.checkpoint_interval, setup.snapshot_interval) if setup.checkpoint_interval else 0
+    is_young = context.saved.newest_checkpoint == NO_CHECKPOINT and context.step <= 2 * interval
+    if not is_young or (setup.model.pretrained_hash and not setup.model.lora_rank):
+        return None
+    found = _candidates(context, member_reports, admission_queue, lost, holding=0)
+    if empty := ", ".join(str(stage) for stage in sorted(lost) if not found[stage]):
+        return NoRollback(f"there is no checkpoint yet; the run begins again when a newcomer has built stage {empty}")
+    return _rollback(context, admission_queue, found, 0, None)
+
+
+def _rollback(
+    context: StepContext,
+    admission_queue: AdmissionQueue,
+    entering: dict[int, set[str]],
+    commit: int,
+    checkpoint: tuple[int, int] | None,
+) -> Decision | NoRollback:
+    """Return the decision. Its view includes the participants that will serve the lost stages.
+
+    Args:
+        context: shared state.
+        admission_queue: has the requests of those that are not in the view.
+        entering: lost stage -> participants that can serve it.
+        commit: to return to.
+        checkpoint: timeline and commit to load; None to load snapshots.
+    """
+    view = context.view
+    members = {member.peer_id: member for member in view.members}
+    names = {member.name for member in view.members}
+    for peers in entering.values():
+        for peer in sorted(peers - members.keys()):
+            join = admission_queue.joiners[peer]
+            if join.name not in names:
+                members[peer] = new_member(context, peer, join)
+                names.add(join.name)
+    decision = _rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
+    if not _is_allowed(context, decision):
+        count = len(context.decision.rollbacks)
+        return NoRollback(f"its decisions have no room for more than {count:,} rollbacks. Resume it from a checkpoint")
+    return decision
+
+
+def _is_allowed(context: StepContext, rollback: Decision) -> bool:
+    """Whether the run can remember another rollback."""
+    return len(rollback.rollbacks) <= MAX_ROLLBACKS and context.shape.has_room(rollback)
+
+
+def _rollback_to(
+    context: StepContext, after: tuple[Voter, ...], commit: int, checkpoint: tuple[int, int] | None
+) -> Decision:
+    """Return the decision by which the members `after` continue from a checkpoint, or from snapshots if it is None."""
+    decision = context.decision
+    newest = context.saved.newest_checkpoint
+    rollback = replace(
+        decision,
+        slot=decision.slot + 1,
+        members=after,
+        step=commit,
+        record=None,
+        averages={},
+        holders=(),
+        resumed_from=checkpoint,
+        newest_checkpoint=newest if newest[1] <= commit else checkpoint or NO_CHECKPOINT,
+        rollbacks=(*decision.rollbacks, (context.step, commit)),
+        receipts={},
+        omitted_details=b"",
+        evidence=(),
+        level=LAST_LEVEL,
+        level_order=None,
+        changes=changes_at(context, commit),
+        codec_learns=True,
+        best=best_after_rollback(decision.best, commit),
+        manifests=manifests_to_name(context, commit),
+    )
+    return with_voters(context, rollback)
+
+
+def _may_enter(context: StepContext, peer: str, join: AdmissionRequest) -> bool:
+    here = peer in context.peers.reachable and peer not in context.peers.gone and context.view.member(peer) is None
+    may = may_hold(context, peer, join.stage) and not is_contributor(context, peer)
+    return here and may and join.report.timeline == context.timeline
+
+
+def agreed_rollback(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
+    """Return to the newest snapshot that was not tried, or else to a checkpoint if the policy says so; None without."""
+    rollback = _untried(context, reports)
+    return rollback if rollback is not None and _is_allowed(context, rollback) else None
+
+
+def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
+    setup = context.setup
+    since = context.step - (LIAR_INTERVALS * setup.snapshot_interval if context.view.tolerated else 0)
+    before = min([context.step, *(commit for step, commit in context.decision.rollbacks if step >= since)])
+    common = set.intersection(*(_snapshots(context, stage, reports) for stage in range(setup.stages)))
+    if usable := [commit for commit in common if setup.first_commit <= commit < before]:
+        return _rollback_to(context, context.view.members, max(usable), None)
+    if context.view.tolerated:  # a liar may have announced a checkpoint that does not exist
+        return None
+    checkpoint = context.saved.newest_checkpoint
+    if setup.on_stage_lost is LostStagePolicy.ROLLBACK and context.may_exist(checkpoint) and checkpoint[1] < before:
+        return _rollback_to(context, context.view.members, checkpoint[1], checkpoint)
+    return None
+
+
+def _snapshots(context: StepContext, stage: int, reports: Mapping[str, ReadyToCommit]) -> set[int]:
+    """Return the commits of a stage that all its replicas have on their disks, or more of them than may lie."""
+    kept = [set(reports[one.peer_id].snapshots) for one in context.view.replicas(stage) if one.peer_id in reports]
+    holders = Counter(commit for commits in kept for commit in commits)
+    return {commit for commit, count in holders.items() if count >= min(len(kept), context.view.tolerated + 1)}
+
+
+# What a leader proposes in place of a commit whose loss has spiked. Pure functions.
+#
+# The cause may lie in the updates before the spike. So the run returns to its last checkpoint, and skips all samples
+# from there to the end of this round, as PaLM's did (arXiv 2204.02311). Without a checkpoint, it only skips this
+# round's.
+
+
+def after_spike(context: StepContext, record: CommitRecord | None) -> Decision | None:
+    """Return the decision that gives up the round with this record; None if it is to be committed."""
+    if record is None or record.loss is None or not context.setup.train.max_spike_rollbacks:
+        return None
+    losses = record.local_steps.losses if record.local_steps else [record.loss]
+    spike = losses_before(context, context.step).spike(losses, fine_tuning=bool(context.setup.model.pretrained_hash))
+    if spike is None:
+        return None
+    checkpoint = _last_checkpoint(context)
+    commit = context.step if checkpoint is None else checkpoint[1]
+    rollback = _rollback_to(context, context.view.members, commit, checkpoint)
+    if not (may_skip(context) and _is_allowed(context, rollback)):
+        context.notify(SpikeTrained(context.step, *spike))
+        return None
+    skip = Change(commit, skipped=samples_until(context, commit, record.commit))
+    context.notify(LossSpiked(context.step, *spike, commit, skip.skipped))
+    return replace(rollback, changes=(*rollback.changes, skip))
+
+
+def _last_checkpoint(context: StepContext) -> tuple[int, int] | None:
+    """Return the checkpoint to load; None if there is none, or the replicas hold its commit anyway."""
+    setup = context.setup
+    place = context.saved.newest_checkpoint
+    if not context.may_exist(place) or (setup.checkpoint.is_sealed and place not in known_manifests(context)):
+        place = (setup.resumed_timeline, setup.first_commit)
+    return place if place[0] >= 0 and place[1] < context.step else None
+
+
+# A rollback to the checkpoint that a club's trustees have chosen, as the leader of one slot proposes it.
+
+
+SEARCH_TIMEOUTS = 3.0
+"""Members that have just started need some time to exchange their manifests: this many minimum timeouts."""
+
+
+class OrderedRollback:
+    """Carries out `checkpoint.resume_commit` of a `tessera set`, also while a stage is missing."""
+
+    def __init__(self, context: StepContext) -> None:
+        self._context = context
+        self._since = math.inf
+        """When this leader has first seen the order."""
+        self._listed_at = -math.inf
+
+    def proposal(self, member_reports: MemberReports, admission_queue: AdmissionQueue) -> Decision | NoRollback | None:
+        """Return the decision that settles the order, or why there is none yet; None without such an order.
+
+        Orders are decided one after the other. So one whose checkpoint is gone is decided too, as a return to the step
+        under way. Otherwise it would block all later ones.
+        """
+        context = self._context
+        order = context.change_order
+        commit = None if order is None else commit_to_return_to(context, order)
+        if order is None or commit is None or not is_valid(context, order):
+            return None
+        self._since = min(self._since, context.now)
+        if context.now >= self._listed_at + context.setup.heartbeat_s:
+            self._listed_at = context.now
+            context.out.append(ListCheckpoints())
+        missing = member_reports.missing_stages()
+        result: Decision | NoRollback = NoRollback("the checkpoints are being listed")
+        if context.saved.listed_at >= self._since:
+            result = checkpoint_rollback(context, member_reports, admission_queue, missing, listed=True, commit=commit)
+        is_overdue = context.now >= self._since + SEARCH_TIMEOUTS * context.setup.min_timeout_s
+        if isinstance(result, NoRollback) and is_overdue and not missing:
+            staying = _rollback_to(context, context.view.members, context.step, None)
+            if not _is_allowed(context, staying):
+                return None
+            context.notify(ChosenCheckpointMissing(context.step, commit, result.reason))
+            result = staying
+        if isinstance(result, NoRollback):
+            context.timeouts.after(context.now, ("start",), context.setup.heartbeat_s, "")
+            return result
+        return replace(result, changes=(*result.changes, Change(result.step, order.settings, order.signature)))

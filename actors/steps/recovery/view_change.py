@@ -1,0 +1,519 @@
+"""The change of view or of stage assignments that a leader proposes."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from actors.migrations.levels import LAST_LEVEL
+from actors.run_events.base import RunEvent
+from actors.run_events.leadership import LiarRemoved
+from actors.run_events.planning import ReplicaMoved, ReplicaStandsIn, ReplicaSucceeds, StageAssigned
+from actors.run_events.shares import WishIgnored
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
+from actors.steps.consensus.evidence import Evidence
+from actors.steps.consensus.membership_messages import AdmissionRequest
+from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
+from actors.steps.pipeline.member_reports import MemberReports
+from actors.steps.recovery.admission_queue import AdmissionQueue, StageDenial
+from actors.steps.recovery.rebalance import due_move, founder_move, may_serve, patience_s, stage_founders, successor
+from actors.steps.recovery.rollback import lost_stages
+from actors.steps.shared.checkpoint_rules import has_store, manifests_to_name, without_store
+from actors.steps.shared.founders import founders_among, is_contributor, is_trusted_source
+from actors.steps.shared.hooks import DecisionChange
+from actors.steps.shared.part import Part
+from actors.steps.shared.stage_assignment import (
+    certified_group,
+    certified_ticket,
+    first_assignments,
+    founders_above_share,
+    may_hold,
+    pending,
+    serving,
+    stage_for,
+    strengths,
+)
+from actors.steps.shared.steering_rules import next_changes
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.verdict import pardons_with
+from actors.steps.shared.voter_choice import (
+    fewest_voters,
+    has_reachable_quorum,
+    lacks_committee,
+    new_member,
+    with_voters,
+)
+from checkpoint.format.holdings import Holdings
+from sharding.train_config import LostStagePolicy
+
+UNNOTICED_LOSS_S = 30.0
+"""A newcomer to a hosted run waits this long before it becomes a further replica. It may have come to replace a machine
+whose loss nobody has noticed yet, and its share may never allow it a second stage."""
+
+
+@dataclass(frozen=True)
+class ViewChange:
+    """A change of view or of assignments that is due."""
+
+    decision: Decision | None
+    """The decision to propose; None if no change is due."""
+    events: tuple[RunEvent, ...] = ()
+    """The events to report when it is proposed."""
+    denied: Mapping[str, StageDenial] = field(default_factory=dict)
+    """Participants without a stage that cannot be given any."""
+
+
+class _Draft:
+    """The next view and assignments, as they are put together."""
+
+    def __init__(self, context: StepContext, waiting: AdmissionQueue, member_reports: MemberReports) -> None:
+        view = context.view
+        self._context = context
+        self._admission_queue = waiting
+        self._member_reports = member_reports
+        self.members = {member.peer_id: member for member in view.members}
+        self.assignments = dict(context.decision.assignments)
+        self.spares = set(context.decision.spares)
+        if view.number == 0:
+            generations = member_reports.generations()
+            self.members = {
+                m.peer_id: Voter(m.peer_id, generations.get(m.peer_id, 0), m.name, m.stage) for m in view.members
+            }
+            self.assignments = first_assignments(self.members.values())
+            if context.setup.layout.has_holders:
+                self.spares = {peer for peer, report in member_reports.reports.items() if report.spare}
+        self.events: list[RunEvent] = []
+        self.liars = dict(context.decision.liars_removed)
+        self.denied: dict[str, StageDenial] = {}
+        self.shares = self._first_shares() if view.number == 0 else context.decision
+        """A decision that has the next `groups`, `held_before` and `above_share`."""
+        self.tickets = dict(self.shares.tickets)
+
+    def _first_shares(self) -> Decision:
+        """Take the founders' groups and tickets from their certificates, and all that they know of earlier runs."""
+        context = self._context
+        reports = self._member_reports.reports.values()
+        known = {context.setup.held_before, *(report.held_before for report in reports)}
+        groups = tuple((peer, group) for peer in sorted(self.members) if (group := certified_group(context, peer)))
+        tickets = {ticket: peer for peer in sorted(self.members) if (ticket := certified_ticket(context, peer))}
+        first = replace(context.decision, groups=groups, tickets=tickets, held_before=Holdings(*known).entries)
+        return replace(first, above_share=founders_above_share(context.setup, first, self.assignments))
+
+    @property
+    def view(self) -> tuple[Voter, ...]:
+        """The members, ordered by peer id."""
+        return tuple(sorted(self.members.values()))
+
+    def _has_room(self, *, newcomer: str | None = None, **changes: Any) -> bool:
+        """Whether the messages of the run would fit with this draft, and with these changes to its decision."""
+        drafted = {"members": self.view, "assignments": self.assignments, "tickets": self.tickets, **changes}
+        decision = replace(self.shares, spares=tuple(self.spares), liars_removed=self.liars, **drafted)
+        return self._context.shape.has_room(decision, newcomer=newcomer)
+
+    def remove_dead(self) -> None:
+        """Remove members that are declared dead, have come back as a new generation, or have provably lied."""
+        view = self._context.view
+        for peer in view.removed - self._context.peers.reachable if view.committee else ():  # else they would get seats
+            del self.members[peer]
+        for peer, proof in self._context.proven_liars.items():
+            if peer in self.members and peer != self._context.me.peer_id:
+                del self.members[peer]
+                self.liars[peer] = proof
+                self.events.append(LiarRemoved(self._context.named(peer)))
+        for peer, member in list(self.members.items()):
+            newer = self._admission_queue.newest_generation(peer) > member.generation
+            if peer != self._context.me.peer_id and (newer or (peer in self._context.peers.gone and self._may_shrink)):
+                del self.members[peer]
+
+    @property
+    def _may_shrink(self) -> bool:
+        """Whether a member that is away may lose its vote. See `fewest_voters` for a run whose members return."""
+        return not self._context.setup.members_return or len(self.members) > fewest_voters(self._context)
+
+    def convict(self) -> tuple[Evidence, ...]:
+        """Remove one participant whose work is proven wrong; return the evidence."""
+        for peer, evidence in self._context.checks.evidence.items():
+            if peer != self._context.me.peer_id:
+                self.members.pop(peer, None)
+                return (evidence,)
+        return ()
+
+    def admit(self, lost: Collection[int] = ()) -> None:
+        """Add joiners that hold the step's parameters. A replica has to attest that, if their stage has any.
+
+        Those that will load a `lost` stage from the store need none: their votes may be all that the run has left when
+        the other lost stages are served.
+        """
+        context = self._context
+        waiting = self._admission_queue
+        served = self._member_reports.served_stages()
+        with_founder = served.difference(self._member_reports.missing_stages())
+        long_waiting = waiting.long_waiting()
+        for peer, join in waiting.joiners.items():
+            attesters = served if is_contributor(context, peer) else with_founder
+            attested = join.stage not in attesters or _attested(context, waiting, peer, join)
+            taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
+            may = attested and not taken and may_hold(context, peer, join.stage)
+            ready = join.report.commit == context.step or (join.stage in lost and has_store(context, peer))
+            if may and ready and _admissible(context, peer, join, peer in long_waiting):
+                voter = new_member(context, peer, join)
+                if peer not in self.members and not self._has_room(members=(*self.view, voter)):
+                    self.denied[peer] = StageDenial.NO_ROOM
+                    continue
+                self.members.setdefault(peer, voter)
+                self.spares = self.spares | {peer} if join.report.spare else self.spares - {peer}
+
+    def assign(self, without_work: Collection[str] = ()) -> None:
+        """Give a stage to each participant that has none: the slowest one that fits, or one that needs its store."""
+        context = self._context
+        waiting = self._admission_queue
+        strength = strengths(context, (*waiting.leaving, *without_work))
+        has_holders = context.setup.layout.has_holders
+        spares = self.spares & context.peers.reachable if has_holders else self.spares  # a holder is replaced
+        standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in spares)
+        sizes = Counter(serving(context).values())
+        standing_by.subtract({stage: context.setup.layout.holders_of(stage) for stage in strength})
+        for peer, wanted in waiting.stage_requests.items():
+            if peer in self.assignments or peer not in context.peers.reachable or peer in context.peers.gone:
+                continue
+            if not any(context.setup.admits(peer, stage) for stage in range(context.setup.stages)):
+                continue  # it asks the trustees, and its request stays here
+            poor: Mapping[int, float] = {**standing_by} if wanted.spare else strength
+            if is_contributor(context, peer) and has_holders:
+                poor = {**poor, **{stage: math.inf for stage, size in sizes.items() if size >= MOST_STAGE_SEATS}}
+            if has_store(context, peer):
+                unsaved = without_store(context, {one.peer_id: one.stage for one in self.members.values()})
+                poor = {**poor, **dict.fromkeys(unsaved, -1.0)}
+            ticket = context.peers.tickets.get(peer)
+            if ticket and self.tickets.get(ticket, peer) != peer:
+                self.denied[peer] = StageDenial.TICKET_USED
+                continue
+            tickets = {**self.tickets, ticket: peer} if ticket else self.tickets
+            groups = self.shares.groups
+            if group := certified_group(context, peer):
+                groups = tuple(sorted((*groups, (peer, group))))
+            drafted = replace(self.shares, assignments=self.assignments, tickets=tickets, groups=groups)
+            chooses = not ticket or context.setup.layout.guests_choose_stage
+            if context.setup.members_return:
+                empty = [stage for stage, speed in strength.items() if not speed]
+                replaces = wanted.preferred_stage in empty
+                is_needed = replaces or (wanted.preferred_stage < 0 and bool(empty))
+                if not is_needed and waiting.waited_for_stage(peer) < UNNOTICED_LOSS_S:
+                    continue
+                chooses |= replaces
+            stage = stage_for(context, peer, wanted, poor, drafted, chooses=chooses)
+            if stage is None:
+                fits = stage_for(context, peer, wanted, poor, drafted) is not None
+                self.denied[peer] = StageDenial.ONE_FIT if fits else StageDenial.NO_FIT
+                continue
+            if not self._has_room(newcomer=wanted.name, tickets=tickets, groups=groups):
+                self.denied[peer] = StageDenial.NO_ROOM
+                continue
+            if not chooses and wanted.preferred_stage not in (-1, stage):
+                self.events.append(WishIgnored(wanted.name, wanted.preferred_stage))
+            self.tickets = tickets
+            self.shares = drafted
+            self.assignments[peer] = (stage,)
+            if wanted.spare:
+                self.spares.add(peer)
+                standing_by[stage] += 1
+            else:
+                strength[stage] += context.speeds.of(peer)
+                sizes[stage] += 1
+            self.events.append(StageAssigned(wanted.name, stage, wanted.spare))
+
+    def release(self) -> None:
+        """Remove members that want to leave, but not the last one of a stage, or with the run's corpus.
+
+        In a hosted run those go, too, and the others wait for them.
+        """
+        for peer, generation in self._admission_queue.leaving.items():
+            member = self.members.get(peer)
+            if member is None or member.generation != generation:
+                continue
+            reports = self._member_reports
+            others = [other for other in reports.workers() if other in self.members and other != peer]
+            served = any(reports.stage_of(other) == member.stage for other in founders_among(self._context, others))
+            is_replaced = served and any(reports.reports[other].data_ok for other in others)
+            if self._may_shrink if self._context.setup.members_return else is_replaced:
+                del self.members[peer]
+
+    def succeed(self) -> None:
+        """Send a replica of another stage to take the place of the last one of a stage, which wants to leave."""
+        view = self._context.view
+        waiting = self._admission_queue
+        leaving = {peer for peer, generation in waiting.leaving.items() if view.is_admitted(peer, generation)}
+        found = successor(self._context, self._member_reports.workers(), leaving)
+        if found is not None and not self._context.setup.members_return:
+            peer, leaver = found
+            stage = self.members[leaver].stage
+            del self.members[peer]
+            self.assignments[peer] = (*self.assignments[peer], stage)
+            self.events.append(ReplicaSucceeds(self._context.named(peer), stage, self._context.named(leaver)))
+
+    def stand_in(self, lost: Collection[int]) -> None:
+        """Move a replica to a lost stage for which no newcomer has come."""
+        found = stand_in(self._context, lost, self._admission_queue.leaving)
+        if found is not None and self._has_room(newcomer=""):
+            peer, stage = found
+            del self.members[peer]
+            self.assignments[peer] = (*self.assignments[peer], stage)
+            self.events.append(ReplicaStandsIn(self._context.named(peer), stage))
+
+    def move(self, *, spent: bool = False, without_work: Collection[str] = ()) -> None:
+        """Move a replica to a stage that needs it more, if that is worth it. See `next_view`."""
+        ready = [peer for peer in self._member_reports.workers() if peer not in without_work]
+        left_out = self._member_reports.excluded | self._member_reports.disconnected
+        move = founder_move(self._context, ready, spent=spent, left_out=left_out)
+        if move is None and not spent:
+            move = due_move(self._context, self._member_reports.active_workers(), without_work)
+        if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed
+            return
+        replicas = self._context.view.replicas(self.members[move.peer].stage)
+        staying = founders_among(self._context, (one.peer_id for one in replicas if one.peer_id != move.peer))
+        if staying and self._context.faults.unreliable.issuperset(staying):
+            return
+        del self.members[move.peer]
+        self.assignments[move.peer] = (*self.assignments[move.peer], move.target)
+        self.events.append(ReplicaMoved(self._context.named(move.peer), move.target, move.before, move.after))
+
+
+def next_view(
+    context: StepContext,
+    waiting: AdmissionQueue,
+    member_reports: MemberReports,
+    *,
+    idle: bool,
+    spent: bool = False,
+    without_work: Collection[str] = (),
+) -> ViewChange:
+    """Return the change of view or of assignments that is due.
+
+    Dead members are removed immediately. Joiners are admitted and stages assigned while nothing is averaged. Members
+    leave or move only before anything is counted, as their part of the step would be lost. Only a stage that is left
+    to its holders gets a founder at once.
+
+    Args:
+        context: shared state.
+        waiting: requests to join, to leave, or for a stage.
+        member_reports: what members hold.
+        idle: whether nothing is averaged.
+        spent: whether any member may have counted something in this step.
+        without_work: contributors that get no microbatches for now, and so do not carry their stage.
+    """
+    view = context.view
+    decision = context.decision
+    draft = _Draft(context, waiting, member_reports)
+    draft.remove_dead()
+    evidence = draft.convict()
+    idle = idle and not evidence
+    if idle:
+        lost = _stages_to_restore(context, member_reports)
+        # The rollback also restores the stages whose members are here, but have lost their state.
+        draft.admit(lost_stages(context, member_reports, member_reports.missing_stages()) if lost else ())
+        draft.assign(without_work)
+        if lost and (draft.view, draft.assignments) == (view.members, decision.assignments):
+            draft.stand_in(lost)
+    if idle and not spent:
+        draft.release()
+        if draft.view == view.members and (draft.tickets, draft.shares.groups) == (decision.tickets, decision.groups):
+            # Moves count on decided shares.
+            if waiting.leaving:
+                draft.succeed()
+            else:
+                draft.move(without_work=without_work)
+    elif (
+        idle
+        and context.setup.layout.has_holders
+        and (draft.view, draft.assignments) == (view.members, decision.assignments)
+    ):
+        draft.move(spent=True)
+    after = draft.view
+    denied = draft.denied
+    spares = tuple(sorted(draft.spares))
+    is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
+    between_rounds = idle and not spent and not context.plan.routes
+    pardon = context.checks.pardon if between_rounds or (idle and member_reports.missing_stages()) else None
+    convicted = [peer for peer in decision.convicted if pardon is None or peer != pardon.peer]
+    is_paused = idle and not member_reports.origins()  # a mix that nobody can read must not be final
+    changes = next_changes(context) if between_rounds or is_paused else decision.changes
+    if is_same and changes == decision.changes and not (evidence or pardon or lacks_committee(context)):
+        return ViewChange(None, denied=denied)
+    averages = decision.averages
+    holders = decision.holders
+    factor = decision.clip_factor
+    slot = decision.slot + 1
+    step = context.step
+    proposal = Decision(
+        slot,
+        view.number,
+        after,
+        step,
+        None,
+        averages,
+        holders,
+        factor,
+        assignments=draft.assignments,
+        resumed_from=decision.resumed_from,
+        newest_checkpoint=context.saved.newest_checkpoint,
+        spares=spares,
+        rollbacks=decision.rollbacks,
+        liars=decision.liars,
+        tickets=draft.tickets,
+        liars_removed=draft.liars,
+        codec_learns=decision.codec_learns,
+        convicted=(*convicted, *(one.peer for one in evidence)),
+        pardons=pardons_with(decision, pardon) if pardon else decision.pardons,
+        changes=changes,
+        reserved=context.setup.layout.reserved,
+        evidence=evidence,
+        groups=draft.shares.groups,
+        held_before=draft.shares.held_before,
+        above_share=draft.shares.above_share,
+        manifests=manifests_to_name(context),
+        level=LAST_LEVEL,
+        best=decision.best,
+        losses=decision.losses,
+    )
+    proposal = with_voters(context, proposal)
+    if proposal.committee != view.committee and not has_reachable_quorum(context, proposal):
+        return ViewChange(None, denied=denied)
+    return ViewChange(proposal, tuple(draft.events), denied)
+
+
+def lets_leave(context: StepContext, waiting: AdmissionQueue, member_reports: MemberReports) -> bool:
+    """Whether a member could leave, or get a successor, if nothing were counted."""
+    if not waiting.leaving:
+        return False
+    draft = _Draft(context, waiting, member_reports)
+    draft.release()
+    if draft.view == context.view.members:
+        draft.succeed()
+    return draft.view != context.view.members
+
+
+def _attested(context: StepContext, waiting: AdmissionQueue, peer: str, join: AdmissionRequest) -> bool:
+    """Whether a replica has attested that the joiner holds the parameters of this commit."""
+    return waiting.attested.get(peer) == (join.report.generation, context.step)
+
+
+def _admissible(context: StepContext, peer: str, join: AdmissionRequest, long_waiting: bool) -> bool:
+    """Whether a joiner is in this run and reaches all members. After a long wait, those of its stage suffice."""
+    others = [member for member in context.view.members if member.peer_id != peer]
+    unreachable = context.peers.reachable & set(join.report.unreachable)
+    near = {member.peer_id for member in others if not long_waiting or member.stage == join.stage}
+    return (
+        peer in context.peers.reachable
+        and peer not in context.peers.gone
+        and join.report.timeline == context.timeline
+        and join.report.config_hash == context.setup.config_hash
+        and 0 <= join.stage < context.setup.stages
+        and not near & unreachable
+    )
+
+
+# Stages that have lost all their members, and who takes them over if the run returns to a checkpoint.
+
+
+class EmptyStages(Part):
+    """Notes when a stage loses its last member. The wait for its replicas then runs during a pause without a quorum,
+    too, and does not begin again with each newcomer's slot."""
+
+    def decided(self, change: DecisionChange) -> None:
+        """All stages are served again."""
+        if change.next_step or change.rolled_back:
+            self._context.times.stage_lost_at.clear()
+            self._context.times.fetch_ends_by.clear()
+
+    def slot_begun(self) -> None:
+        """The view may have a stage without a member."""
+        context = self._context
+        for stage in filter(self._is_empty, range(context.setup.stages)):
+            context.times.stage_lost_at.setdefault(stage, context.now)
+        for stage in range(context.setup.stages):
+            self._count_founders(stage)
+
+    def _count_founders(self, stage: int) -> None:
+        context = self._context
+        times = context.times
+        if not context.setup.layout.has_holders:
+            return
+        founders = stage_founders(context, stage)
+        here = len(context.peers.reachable.intersection(founders))
+        if here == len(founders):
+            times.founders_back_at.setdefault(stage, context.now)
+        else:
+            times.founders_back_at.pop(stage, None)
+        if here < min(2, context.setup.layout.holders_of(stage)):
+            times.holder_missed_at.setdefault(stage, context.now)
+        else:
+            times.holder_missed_at.pop(stage, None)
+
+    def _founder_changed(self, peer: str) -> None:
+        decision = self._context.decision
+        if peer in decision.assignments and peer not in decision.contributors:
+            self._count_founders(decision.assignments[peer][-1])
+
+    def peer_lost(self, peer: str) -> None:
+        """It may have been the last one."""
+        self._founder_changed(peer)
+        member = self._context.view.member(peer)
+        if member is not None and is_trusted_source(self._context, peer) and self._is_empty(member.stage):
+            self._context.times.stage_lost_at[member.stage] = self._context.now
+
+    def peer_up(self, peer: str) -> None:
+        """It may bring its stage back."""
+        self._founder_changed(peer)
+        if (member := self._context.view.member(peer)) is not None and is_trusted_source(self._context, peer):
+            self._context.times.stage_lost_at.pop(member.stage, None)
+
+    def _is_empty(self, stage: int) -> bool:
+        context = self._context
+        peers = (member.peer_id for member in context.view.replicas(stage))
+        return not any(peer in context.peers.reachable and is_trusted_source(context, peer) for peer in peers)
+
+
+def _stages_to_restore(context: StepContext, member_reports: MemberReports) -> list[int]:
+    """Return the stages that have lost all members, if a checkpoint will bring them back."""
+    setup = context.setup
+    empty = context.times.stage_lost_at
+    if not empty or setup.on_stage_lost is not LostStagePolicy.ROLLBACK or context.step <= setup.first_commit:
+        return []
+    if context.saved.newest_checkpoint == NO_CHECKPOINT and setup.resumed_timeline < 0:
+        return []
+    return lost_stages(context, member_reports, [stage for stage in member_reports.missing_stages() if stage in empty])
+
+
+def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[str]) -> tuple[str, int] | None:
+    """Return a member, and the lost stage that it takes over because too few newcomers have come for it.
+
+    Members come one at a time from the largest stage, until the stages are even. After the rollback all load a state
+    anyway, whereas a single replica would slow down the whole next step.
+    """
+    setup = context.setup
+    view = context.view
+    assigned = context.decision.assignments
+    if not (lost and setup.rebalance):
+        return None
+    coming = [peer for peer in pending(context) if is_trusted_source(context, peer)]
+    stays = context.peers.reachable.difference(leaving)
+    here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
+    # One that has once moved to another stage is no stand-in, and may not get in before the rollback.
+    moved = (peer for peer in coming if len(assigned[peer]) > 1 and has_store(context, peer))
+    awaits_stand_in = any(assigned[peer][-1] in lost for peer in moved)
+    if awaits_stand_in or sum(map(len, here)) + len(coming) < setup.stages:
+        return None
+    sizes = Counter(assigned[peer][-1] for peer in coming if has_store(context, peer))
+    sizes.update(stage for stage, peers in enumerate(here) for peer in peers if has_store(context, peer))
+    for stage in sorted(lost, key=sizes.__getitem__):
+        if context.now < context.times.stage_lost_at[stage] + patience_s(context, stage):
+            continue
+        for peers in sorted(here, key=len, reverse=True):
+            for peer in peers if len(peers) > max(sizes[stage], view.tolerated) + 1 else ():
+                if assigned[peer][-1] != stage and has_store(context, peer) and may_serve(context, peer, stage):
+                    return peer, stage
+    return None

@@ -1,0 +1,342 @@
+"""The leader's view of averaging: who is ready to commit, who stalls the round, and what follows when all are ready."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+
+from actors.steps.averaging.ownership import weights_for
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
+from actors.steps.consensus.packed_work import PackedWork, to_bitmap
+from actors.steps.consensus.planned_route import Attempt
+from actors.steps.consensus.room import FIXED, PACKED_WORK
+from actors.steps.consensus.schema import MAX_BYTES
+from actors.steps.pipeline.member_reports import MemberReports
+from actors.steps.rounds.commit_proposal import (
+    commit_record,
+    contradicting,
+    disagreement,
+    dissenters,
+    round_record,
+    step_decision,
+)
+from actors.steps.rounds.signed_averages import disproved, has_signed, statement_of
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.policies import ReduceTree
+from actors.steps.shared.step_state import StepContext
+from sharding.plan.pairs import NO_TALLY, PairTally
+
+MAX_MISMATCHES = 2
+"""A step is averaged again this often when the replicas' reports do not match. Then it continues without those that
+contradict others; if there are none, the run fails."""
+MAX_STALLS = 2
+"""A member that stalls averaging this often in a step is excluded from it."""
+
+
+@dataclass(frozen=True)
+class AveragingOutcome:
+    """What follows when all members of the round are ready."""
+
+    decision: Decision | None = None
+    """The commit to propose."""
+    error: str = ""
+    """Why averaging has to be repeated."""
+    fatal: bool = False
+    """Whether the run fails because of this error."""
+    diverged: bool = False
+    """Whether the error is that the gradient is not finite."""
+    dissenters: dict[str, str] | None = None
+    """Members whose parameters differ from the rest of their stage -> hash of these parameters."""
+    contradicting: dict[str, str] = field(default_factory=dict)
+    """Members without which the step continues, as they contradict others again and again -> how."""
+    disputed: tuple[int, ...] = ()
+    """Stages whose replicas report different parameters again and again, without a majority."""
+    fault: Fault | None = Fault.EXCLUDED
+    """What is held against the `contradicting`; None if they are only suspects."""
+
+
+def is_too_large(decision: Decision) -> bool:
+    """Whether a proposal would not fit a message."""
+    return decision.weight > MAX_BYTES - FIXED.weight
+
+
+class RoundAverages(ABC):
+    """The rounds of one slot, one after the other.
+
+    Args:
+        context: shared state.
+        member_reports: who works in this slot, and what they have counted.
+    """
+
+    def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
+        self._context = context
+        self._member_reports = member_reports
+        self._order: StartAveraging | None = None
+        self.members: frozenset[str] = frozenset()
+        """Participants of the round."""
+        self.reports: dict[str, ReadyToCommit] = {}
+        self._advancing: set[str] = set()
+        """Members that have reported progress since the round last got more time."""
+        self._wrong = 0
+        """How often the reports did not match in this slot."""
+        self._counted_at = 0.0
+        """When every stage had counted every microbatch."""
+
+    @abstractmethod
+    def begin(self, number: int, length: int = 1) -> StartAveraging:
+        """Begin to average what `length` steps have done; return the order for the members."""
+
+    def _weights(self, group: Sequence[str]) -> tuple[int, ...]:
+        context = self._context
+        rates = context.speeds.uplinks(group)
+        weights = context.mesh.tree_weights(rates)
+        return weights_for(rates) if weights is None else weights
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether the stages go on with this round if other orders interrupt it."""
+        return self._order is not None and self._order.attempts is not None
+
+    @abstractmethod
+    def give_up(self) -> None:
+        """The averages of this order are wrong."""
+
+    def stop(self) -> None:
+        """End the round."""
+        self._order = None
+        self.members = frozenset()
+        self.reports = {}
+
+    def is_current(self, sender: str, message: ReadyToCommit | AveragingStalled) -> bool:
+        """Whether a message is about this round, from a member of it. Each ballot has its own order numbers."""
+        order = self._order
+        wanted = (order.slot, order.ballot, order.number) if order is not None else None
+        return sender in self.members and (message.slot, message.ballot, message.number) == wanted
+
+    def advances(self, sender: str, number: tuple[int, int, int]) -> bool:
+        """Note that a member reports progress in the round of an order. Return whether more say so than may lie."""
+        order = self._order
+        is_believed = sender in self.members and sender not in self._context.decision.contributors
+        if order is not None and number == (order.slot, order.ballot, order.number) and is_believed:
+            self._advancing.add(sender)
+        enough = len(self._advancing) > self._context.view.tolerated
+        if enough:
+            self._advancing.clear()
+        return enough
+
+    def expected(self, peer: str) -> set[int]:
+        """Microbatches that a participant must have counted."""
+        return set(self._order.work.get(peer, ())) if self._order is not None else set()
+
+    def add(self, sender: str, message: ReadyToCommit) -> bool:
+        """Add a report; returns whether all members are ready."""
+        self.reports[sender] = message
+        if self._context.is_large:  # the record has the profiles of only some members
+            self._learn_uplink(sender, message)
+        return len(self.reports) >= len(self.members) and self.members <= self.reports.keys()
+
+    def _learn_uplink(self, sender: str, message: ReadyToCommit) -> None:
+        idle = () if self._order and self._order.work.get(sender) else self._context.decision.contributors
+        self._context.speeds.learn_uplinks({sender: message.profile.up_bytes_per_s}, idle)
+
+    def outcome(
+        self,
+        validated: Sequence[float],
+        *,
+        closing: bool,
+        step_losses: Sequence[float] = (),
+        held_out: PairTally = NO_TALLY,
+    ) -> AveragingOutcome:
+        """Return what follows now that all are ready.
+
+        Args:
+            validated: losses of the validation microbatches.
+            closing: nothing was trained in this step.
+            step_losses: with local steps, the loss of each.
+            held_out: the margins of the validation, in preference tuning.
+        """
+        context = self._context
+        member_reports = self._member_reports
+        order = self._order
+        reports = self.reports
+        assert order is not None
+        if odd := dissenters(order, reports, context.decision.contributors):
+            return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(odd)})
+        wrong = disagreement(context, order, reports, closing=closing)
+        norm = math.sqrt(sum(reports[group[0]].sum_of_squares for group in order.groups.values()))
+        diverged = not wrong and not math.isfinite(norm)
+        if diverged:
+            wrong = f"the gradient norm is {norm}; lower optimizer.lr"
+        if wrong:
+            return self._mismatch(order, wrong, diverged=diverged)
+        if context.view.tolerated and not closing and (unsigned := self._unsigned(order)):
+            reasons = dict.fromkeys(unsigned, "it has not signed the average that it reports")
+            return AveragingOutcome(error=f"{context.names(unsigned)} cannot take part", contradicting=reasons)
+        is_local = order.has_local_steps
+        microbatches = range(0 if closing else context.setup.num_microbatches)
+        losses = step_losses if is_local else [member_reports.counted.loss(index) for index in microbatches]
+        sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
+        losses = context.trust.recorded_losses(order, reports, losses)
+        record = commit_record(
+            context, context.trust.recorded_reports(order, reports), norm, losses, validated, sources, self._counted_at
+        )
+        if context.setup.train.has_pairs:
+            tally = sum((reports[peer].tally for peer in order.groups[context.last_stage]), NO_TALLY)
+            record = replace(record, tally=tally, validation_tally=held_out)
+        record = round_record(context, record, losses, order.packed) if is_local else record
+        self._enter_faults()
+        record = context.trust.with_faults(record)
+        decision = self._completed(step_decision(context, order, reports, record, closing=closing))
+        # `RoundProgress.is_full` ends a round at half of its room, so only repeats of most of it get here.
+        if order.packed is not None and len(order.packed.data) > PACKED_WORK.nbytes and is_too_large(decision):
+            error = "so much of the round was repeated that its record does not fit a message; lower averaging.interval"
+            return AveragingOutcome(error=error, fatal=True)
+        return AveragingOutcome(decision)
+
+    def _enter_faults(self) -> None:
+        """Enter what shows only at the end of a round."""
+        context = self._context
+        for peer, other in self._member_reports.reachability.giving_way.items():
+            context.trust.enter_fault(peer, Fault.UNCONFIRMED, f"it says that it cannot reach {context.name(other)}")
+
+    @abstractmethod
+    def _completed(self, decision: Decision) -> Decision:
+        """Return the commit with what only this kind of round can tell."""
+
+    def _seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], ReduceTree | None]:
+        return self._context.mesh.seated(group, weights)
+
+    def _unsigned(self, order: StartAveraging) -> list[str]:
+        found = []
+        for group in order.groups.values():
+            for peer in group:
+                report = self.reports[peer]
+                found_here = (report.average_hash, report.sum_of_squares)
+                said = statement_of(self._context, peer, found_here, group, order.work, order.length)
+                if not has_signed(self._context, peer, said, report.signed, 0.0):
+                    found.append(peer)
+        return found
+
+    def _mismatch(self, order: StartAveraging, error: str, *, diverged: bool) -> AveragingOutcome:
+        """Repeat the round: at once without replicas that are provably wrong, in the end without the minority."""
+        self._wrong += 1
+        left_out = disproved(self._context.proofs, order, self.reports, seated=self._seated)
+        if left_out or self._wrong <= MAX_MISMATCHES:
+            return AveragingOutcome(error=error, diverged=diverged, contradicting=left_out, fault=Fault.WRONG_AVERAGE)
+        left_out = contradicting(self._context, order, self.reports)
+        infinite = [peer for peer, report in self.reports.items() if not math.isfinite(report.sum_of_squares)]
+        if diverged and len(infinite) <= self._context.view.tolerated:
+            left_out = dict.fromkeys(infinite, "it alone reports a gradient that is not finite")
+        contributors = self._context.decision.contributors & self._context.view.peers
+        fault = Fault.EXCLUDED if left_out else None
+        if not left_out:  # contributors must not end the run
+            suspects = sorted(contributors.intersection(self.reports))
+            left_out = dict.fromkeys(suspects, "its stage has no usable average with its contributors")
+        hashes = {stage: {self.reports[peer].parameter_hash for peer in group} for stage, group in order.groups.items()}
+        disputed = tuple(stage for stage, found in hashes.items() if len(found) > 1)
+        return AveragingOutcome(
+            error=error, fatal=not left_out, diverged=diverged, contradicting=left_out, disputed=disputed, fault=fault
+        )
+
+
+# The leader's view of the averages of an exact round, which need every microbatch.
+
+
+class AveragingRounds(RoundAverages):
+    """A member that stalls the average gets a second try, and is then excluded from the step."""
+
+    def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
+        super().__init__(context, member_reports)
+        self._stuck: Counter[str] = Counter()
+        """Member -> how often it has stalled averaging in this slot."""
+        self._accused: dict[str, set[str]] = {}
+        """Member -> those whose parts it has reported missing in this slot."""
+
+    def begin(self, number: int, length: int = 1) -> StartAveraging:
+        """Begin to average what `length` steps have done; returns the order for the members."""
+        context = self._context
+        member_reports = self._member_reports
+        workers = member_reports.workers()
+        groups = {stage: tuple(group) for stage, group in enumerate(member_reports.by_stage(workers))}
+        member_reports.counted.workers = frozenset(workers)
+        counted = {peer: tuple(sorted(member_reports.counted.counted.get(peer, {}))) for peer in workers}
+        paxos = context.paxos
+        place = (paxos.slot, paxos.promised, number)
+        attempts = None
+        if context.outlasts_losses and not self._wrong:
+            chosen = member_reports.attempts.choose(
+                list(groups.values()),
+                counted,
+                Attempt(place, length, 0),
+                weigh=self._weights,
+            )
+            groups = {stage: one.group for stage, one in chosen.items()}
+            weights = {stage: one.weights for stage, one in chosen.items()}
+            attempts = {stage: one.attempt for stage, one in chosen.items()}
+        else:
+            member_reports.attempts.give_up(place)
+            weights = {stage: self._weights(group) for stage, group in groups.items()}
+        self.members = frozenset(peer for group in groups.values() for peer in group)
+        counted = {peer: indices for peer, indices in counted.items() if peer in self.members}
+        self.reports = {}
+        self._counted_at = context.now
+        self._advancing = set()
+        self._order = StartAveraging(*place, context.step, groups, counted, self._wrong > 0, attempts=attempts)
+        if unequal := {stage: found for stage, found in weights.items() if found}:
+            self._order = replace(self._order, weights=unequal)
+        size = context.setup.num_microbatches
+        if context.packs_work(len(workers) * (length * size // 8 + 1)):
+            packed = PackedWork.of(counted, list(groups.values()), length, size)
+            self._order = replace(self._order, counted={}, length=length, packed=packed)
+        elif context.is_local(context.step):
+            bitmaps = {peer: to_bitmap(indices) for peer, indices in counted.items()}
+            self._order = replace(self._order, counted={}, length=length, bitmaps=bitmaps)
+        return self._order
+
+    def give_up(self) -> None:
+        """Let the next round begin with the first chunks, as the averages of this one are wrong."""
+        if (order := self._order) is not None:
+            self._member_reports.attempts.give_up((order.slot, order.ballot, order.number), are_wrong=self.can_resume)
+
+    def stalled(self, sender: str, message: AveragingStalled, late: Collection[str] = ()) -> str:
+        """Handle a report that parts are missing; returns the member that has stalled too often, or an empty string.
+
+        `late`: members that have held up microbatches. If only the sender has, its own downlink is the likely cause.
+        That does not count if voters may lie: lateness is what others say about a member.
+        """
+        self._member_reports.attempts.stalled(sender, message.final)
+        stage_of = self._member_reports.stage_of
+        members = self.members
+        missing = {peer for peer in message.missing if peer in members and stage_of(peer) == stage_of(sender)}
+        accused = self._accused.setdefault(sender, set())
+        accused.update(missing)
+        # A liar could otherwise have all other replicas of its stage left out, one after the other.
+        doubted = 0 < self._context.view.tolerated <= len(accused & self._member_reports.excluded)
+        only_late = sender in late and missing.isdisjoint(late) and not self._context.view.tolerated
+        own_fault = doubted or not missing or only_late
+        blamed = [sender] if own_fault else sorted(missing)  # a set's order differs between processes
+        self._stuck.update(blamed)
+        worst = max(blamed, key=lambda peer: self._stuck[peer])
+        return worst if self.stalls_too_often(worst) else ""
+
+    def not_ready(self) -> list[str]:
+        """The round has timed out: return the members that are not ready."""
+        groups = self._order.groups.values() if self._order is not None else ()
+        late = [peer for group in groups for peer in group if peer not in self.reports]
+        self._stuck.update(late)
+        for peer in late:
+            self._member_reports.attempts.stalled(peer)
+        return late
+
+    def stalls_too_often(self, peer: str) -> bool:
+        """Whether a member has stalled averaging too often."""
+        return self._stuck[peer] >= MAX_STALLS
+
+    def _completed(self, decision: Decision) -> Decision:
+        """Return the commit with what only the attempts can tell: both sides of a boundary need the same sums."""
+        is_mixed = self.can_resume and self._member_reports.attempts.is_mixed
+        return replace(decision, codec_learns=False) if is_mixed else decision

@@ -1,0 +1,371 @@
+"""The commit that a leader proposes, and the checks before it. Pure functions."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from heapq import nlargest
+
+from actors.migrations.levels import LAST_LEVEL
+from actors.steps.consensus.commit_record import MAX_SLICES, SUMMED, CommitRecord, LocalSteps, StepProfile, StepTimeline
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.consensus.packed_work import PackedWork, from_bitmap, is_below, to_bitmap
+from actors.steps.consensus.room import MAX_PROFILES
+from actors.steps.shared.arrays import same_squares
+from actors.steps.shared.checkpoint_rules import best_of_record, manifests_to_name
+from actors.steps.shared.founders import founders_among
+from actors.steps.shared.steering_rules import losses_after
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.voter_choice import with_voters
+
+KEPT_SENDERS = 8
+MAX_NAME_BYTES = 64
+"""With these, a profile fits into `room.PROFILE`."""
+
+
+def clip_factor(norm: float, clip: float) -> float:
+    """Return the factor that reduces the gradient's norm to at most `clip` (0: no clipping)."""
+    return min(1.0, clip / (norm + 1e-6)) if clip > 0 else 1.0
+
+
+def step_clip_factor(context: StepContext, norm: float) -> float:
+    """Return that of the step under way. Local steps are clipped one by one, and their average is not."""
+    return 1.0 if context.is_local(context.step) else clip_factor(norm, context.setup.max_grad_norm)
+
+
+def step_decision(
+    context: StepContext,
+    order: StartAveraging,
+    prepared: Mapping[str, ReadyToCommit],
+    record: CommitRecord,
+    *,
+    closing: bool,
+) -> Decision:
+    """Return the decision that commits the current step or, if `closing`, ends the run."""
+    decision = context.decision
+    passes = {sum(prepared[peer].passes for peer in group) for group in order.groups.values()}
+    next_commit = context.step if closing else context.step + order.length
+    saved = context.saved
+    is_saved = (context.timeline_of(context.step), context.step) in (saved.newest_checkpoint, saved.announced)
+    commit = Decision(
+        decision.slot + 1,
+        context.view.number,
+        context.view.members,
+        next_commit,
+        record,
+        {} if closing else {stage: prepared[group[0]].average_hash for stage, group in order.groups.items()},
+        tuple(sorted(peer for group in order.groups.values() for peer in group)),
+        record.clip_factor,
+        closing,
+        decision.assignments,
+        None,
+        context.saved.newest_checkpoint,
+        decision.spares,
+        decision.rollbacks,
+        decision.liars,
+        decision.tickets,
+        {} if closing else _receipts(context, order, prepared),
+        decision.liars_removed,
+        codec_learns=len(passes) == 1 or record.local_steps is None,
+        manifests=manifests_to_name(context),
+        convicted=decision.convicted,
+        pardons=decision.pardons,
+        changes=decision.changes,
+        reserved=decision.reserved,
+        groups=decision.groups,
+        held_before=decision.held_before,
+        above_share=decision.above_share,
+        level=LAST_LEVEL,
+        best=best_of_record(context, record, next_commit, is_saved=is_saved),
+        losses=losses_after(context, record),
+    )
+    return with_voters(context, commit)
+
+
+def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[int, bytes]:
+    """Return the valid receipts, by number of the member that has signed.
+
+    Those of a large mesh would take half a second, so they are left to `tessera verify`, which checks all in any case.
+    """
+    given = {peer: report.receipt for peer, report in prepared.items() if 0 < len(report.receipt) <= MAX_TEXT}
+    stages = {member.peer_id: member.stage for member in context.view.members}
+    signers = set(given)
+    if not context.is_large:
+        signers = context.proofs.signers(order.slot, order.work, stages, given, flows=bool(order.gaps))
+    return {number: given[peer] for number, peer in enumerate(stages) if peer in signers}
+
+
+def dissenters(
+    order: StartAveraging, prepared: Mapping[str, ReadyToCommit], contributors: Collection[str] = ()
+) -> set[str]:
+    """Return replicas whose parameters differ from the majority of their stage; none if there is no majority.
+
+    Contributors do not count for a majority.
+    """
+    found: set[str] = set()
+    for group in order.groups.values():
+        believed = [peer for peer in group if peer not in contributors] or group
+        usual, times = Counter(prepared[peer].parameter_hash for peer in believed).most_common(1)[0]
+        if times > len(believed) / 2:
+            found |= {peer for peer in group if prepared[peer].parameter_hash != usual}
+    return found
+
+
+def disagreement(
+    context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit], *, closing: bool
+) -> str:
+    """Return why the reports do not allow a commit; empty if they do."""
+    planned = set(range(0 if closing else context.setup.num_microbatches * order.length))
+    for stage, group in order.groups.items():
+        reports = [prepared[peer] for peer in group]
+        names = " and ".join(context.name(peer) for peer in group)
+        if len({report.parameter_hash for report in reports}) > 1:
+            return f"the replicas of stage {stage} ({names}) hold different parameters"
+        if len({report.average_hash for report in reports}) > 1:
+            return f"the replicas of stage {stage} ({names}) have different averages"
+        if not all(same_squares(report.sum_of_squares, reports[0].sum_of_squares) for report in reports):
+            return f"the replicas of stage {stage} ({names}) have different norms"
+        counts = Counter(index for report in reports for index in report.all_counted)
+        expected = dict.fromkeys(planned.difference(from_bitmap(order.gaps.get(stage, b""))), 1)
+        if counts != expected:
+            odd = sorted(index for index in {*counts, *expected} if counts[index] != expected.get(index, 0))
+            times = ", ".join(f"{index} {counts[index]} times" for index in odd[:4])
+            return f"stage {stage} ({names}) counted microbatch {times}"
+    return ""
+
+
+def contradicting(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[str, str]:
+    """Return replicas that contradict their order or the others of their stage -> how. Each stage keeps some.
+
+    Without a majority, one replica is believed: the leader itself, else another one in each slot, as no one can prove
+    that it is right.
+    """
+    found: dict[str, str] = {}
+    for group in order.groups.values():
+        wrong = {
+            peer: "it has counted other microbatches than planned"
+            for peer in group
+            if _miscounted(order, peer, prepared)
+        }
+        said = {peer: _average_of(prepared[peer]) for peer in group if peer not in wrong}
+        if not said:
+            continue
+        squares = {peer: prepared[peer].sum_of_squares for peer in said}
+        if len(set(said.values())) == 1 and not same_squares(min(squares.values()), max(squares.values())):
+            said = {peer: ("", "", repr(squares[peer])) for peer in said}  # rounding has hidden the difference
+        founders = founders_among(context, said) or list(said)
+        usual, times = Counter(said[peer] for peer in founders).most_common(1)[0]
+        if 2 * times <= len(founders) and len(founders) > 1:
+            finite = [peer for peer in founders if math.isfinite(prepared[peer].sum_of_squares)] or founders
+            believed = context.me.peer_id if context.me.peer_id in finite else finite[order.slot % len(finite)]
+            usual = said[believed]
+        others = {peer: "it reports another average than the rest of its stage" for peer in said if said[peer] != usual}
+        found |= {**wrong, **others}
+    return found
+
+
+def _miscounted(order: StartAveraging, peer: str, prepared: Mapping[str, ReadyToCommit]) -> bool:
+    return sorted(prepared[peer].all_counted) != sorted(order.work.get(peer, ()))
+
+
+def _average_of(report: ReadyToCommit) -> tuple[str, str, str]:
+    """What is equal for all replicas of a stage. The sum is text, as no number equals nan, and rounded."""
+    return report.parameter_hash, report.average_hash, f"{report.sum_of_squares:.4e}"
+
+
+def commit_record(
+    context: StepContext,
+    prepared: Mapping[str, ReadyToCommit],
+    norm: float,
+    losses: Sequence[float],
+    validated: Sequence[float],
+    sources: Sequence[str],
+    counted_at: float,
+) -> CommitRecord:
+    """Return the record of a step. A closing step has no losses. `claims/` has bounded the contributors' figures."""
+    setup = context.setup
+    trains = bool(losses)
+    by_name = {context.name(peer): report for peer, report in prepared.items()}
+    profiles = _highest_loads({name: report.profile for name, report in by_name.items()}, _site_witnesses(context))
+    boundary: Counter[int] = Counter()
+    for report in by_name.values():
+        boundary.update(report.traffic.boundary)
+    return CommitRecord(
+        step=context.step,
+        commit=context.step + trains,
+        loss=_mean(losses),
+        grad_norm=norm if trains else None,
+        clip_factor=step_clip_factor(context, norm),
+        lr=setup.learning_rate(context.step) if trains else 0.0,
+        tokens=setup.num_microbatches * setup.tokens_per_microbatch if trains else 0,
+        seconds=context.now - context.times.decided_at,
+        validation_loss=_mean(setup.train.without_leak(validated)),
+        set_losses=setup.train.set_losses(validated),
+        leader=context.me.name,
+        counted={name: list(report.all_counted) for name, report in by_name.items()},
+        hashes={name: report.parameter_hash for name, report in by_name.items()},
+        throughput={name: report.tokens_per_s for name, report in by_name.items()},
+        boundary_bytes=dict(boundary),
+        averaging_bytes=sum(report.traffic.averaging for report in by_name.values()),
+        control_bytes=sum(report.traffic.control for report in by_name.values()),
+        sources=list(sources),
+        stages={member.name: member.stage for member in context.view.members if member.name in by_name},
+        slot=context.paxos.slot,
+        view=context.view.number,
+        era=len(context.decision.rollbacks),
+        work_seconds=max(0.0, counted_at - context.times.decided_at),
+        profiles=profiles,
+        max_attention_logit=max_attention_logit(context, prepared),
+    )
+
+
+def max_attention_logit(context: StepContext, prepared: Mapping[str, ReadyToCommit]) -> float | None:
+    """Return the largest attention logit of the reports; None if none has one that fits a record."""
+    logits = (report.attention_logit for report in prepared.values())
+    return max((logit for logit in logits if 0 < logit <= MAX_COUNT), default=None)
+
+
+def round_record(
+    context: StepContext, record: CommitRecord, losses: Sequence[float], packed: PackedWork | None = None
+) -> CommitRecord:
+    """Return the record of a round of local steps with these losses, from what `commit_record` makes of it.
+
+    `packed`: the work that the leader has ordered and the reports have confirmed, by peer id, if the round is long.
+    """
+    setup = context.setup
+    steps = range(record.step, record.step + len(losses))
+    counted = {} if packed else {name: to_bitmap(indices) for name, indices in record.counted.items()}
+    if packed is not None:
+        packed = replace(packed, groups=tuple(tuple(map(context.name, group)) for group in packed.groups))
+    local = LocalSteps(tuple(losses), tuple(map(setup.learning_rate, steps)), setup.num_microbatches, counted, packed)
+    return replace(record, commit=steps.stop, tokens=record.tokens * len(steps), counted={}, local_steps=local)
+
+
+def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> CommitRecord:
+    """Return the summary of a record with what one participant has reported for it."""
+    name = me.name
+    local = record.local_steps
+    return replace(
+        record,
+        counted={name: list(report.counted)} if local is None else {},
+        local_steps=local and replace(local, counted={name: to_bitmap(report.all_counted)}),
+        hashes={name: report.parameter_hash},
+        throughput={name: report.tokens_per_s},
+        stages={name: me.stage},
+        profiles=_highest_loads({name: report.profile}),
+    )
+
+
+def _site_witnesses(context: StepContext) -> set[str]:
+    """Return the names of the members whose profiles show whether the lab's link is full, however low their load."""
+    if not context.trust.weighs_site_links:
+        return set()
+    return set(map(context.name, founders_among(context, context.view.peers)))
+
+
+def _highest_loads(profiles: Mapping[str, StepProfile], first: Collection[str] = ()) -> dict[str, StepProfile]:
+    measured = {name: profile for name, profile in profiles.items() if profile.seconds > 0}
+    names = nlargest(MAX_PROFILES, measured, key=lambda name: (name in first, measured[name].load))
+    return {name: _with_few_senders(measured[name]) for name in names}
+
+
+def _with_few_senders(profile: StepProfile) -> StepProfile:
+    """A report may name more senders than a record has room for."""
+    arriving = {name: seconds for name, seconds in profile.arriving.items() if len(name.encode()) <= MAX_NAME_BYTES}
+    kept = set(nlargest(KEPT_SENDERS, arriving, key=arriving.__getitem__))
+    return replace(profile, arriving={name: seconds for name, seconds in arriving.items() if name in kept})
+
+
+def _mean(values: Sequence[float]) -> float | None:
+    return sum(values) / len(values) if values else None  # math.fsum raises an error for huge values
+
+
+# Bounds of the figures that go into a commit record. Within them, a decision can be sent, stored and shown.
+
+
+MAX_COUNT = 2**48
+"""Bytes that a participant sends in a step, and its tokens/s. The sum over all participants fits 64 bits."""
+MAX_FIGURE = 1e30
+"""FLOPs and seconds."""
+MAX_TEXT = 128
+"""Length of a name, a hash or a signature."""
+MAX_SENDERS = 64
+"""The maximum number of senders in a profile."""
+
+# Of a timeline.
+MIN_SLICE_S = 1e-6
+MAX_SLICE_S = 1e6
+
+
+def are_counts(values: Iterable[float]) -> bool:
+    """Whether these can be bytes or speeds of a participant."""
+    return all(0 <= value <= MAX_COUNT for value in values)
+
+
+def is_profile(profile: StepProfile) -> bool:
+    """Whether a profile is small, and its figures are numbers."""
+    figures = (*(getattr(profile, name) for name in SUMMED), *profile.arriving.values(), profile.peak_flops)
+    figures += (profile.up_bytes_per_s, profile.down_bytes_per_s, profile.sending, profile.receiving)
+    small = len(profile.arriving) <= MAX_SENDERS and all(len(name) <= MAX_TEXT for name in profile.arriving)
+    return small and all(abs(value) <= MAX_FIGURE for value in figures) and _is_timeline(profile.timeline)
+
+
+def _is_timeline(timeline: StepTimeline | None) -> bool:
+    if timeline is None:
+        return True
+    slices = timeline.devices + timeline.links
+    small = len(timeline.devices) == len(timeline.links) <= MAX_SLICES and slices.isascii()
+    return small and MIN_SLICE_S <= timeline.slice_s <= MAX_SLICE_S
+
+
+def is_round(context: StepContext, record: CommitRecord) -> bool:
+    """Whether a record has local steps just if the step under way begins a round of them, and can be split."""
+    setup = context.setup
+    local = record.local_steps
+    if local is None or not context.is_local(context.step):
+        return local is None and record.round is None and not context.is_local(context.step)
+    return (
+        0 < len(local.losses) == len(local.rates) <= setup.rounds.length(context.step)
+        and (local.microbatches, record.counted, record.round) == (setup.num_microbatches, {}, None)
+        and _names_workers(context, record, local)
+        and all(is_below(one, len(local.losses) * local.microbatches) for one in local.counted.values())
+    )
+
+
+def is_packed_work(context: StepContext, packed: PackedWork, steps: int) -> bool:
+    """Whether this can be the work of this many steps."""
+    setup = context.setup
+    return packed.fits(steps, setup.num_microbatches, setup.stages)
+
+
+def _names_workers(context: StepContext, record: CommitRecord, local: LocalSteps) -> bool:
+    if local.packed is None:
+        return local.counted.keys() == record.stages.keys()
+    names_all = not local.counted and set(local.packed.names) == record.stages.keys()
+    return names_all and is_packed_work(context, local.packed, len(local.losses))
+
+
+def is_record(context: StepContext, decision: Decision, record: CommitRecord) -> bool:
+    """Whether an honest leader can have made the record of a proposed commit, from reports within these bounds."""
+    stages = {member.name: member.stage for member in decision.members}
+    named = {record.leader, *record.counted, *record.hashes, *record.throughput, *record.sources, *record.profiles}
+    lists = (record.sources, decision.holders, decision.receipts)
+    return (
+        (record.commit, record.slot, record.era) == (decision.step, decision.slot, len(decision.rollbacks))
+        and named <= stages.keys()
+        and record.stages.items() <= stages.items()
+        and all(len(one) <= len(stages) for one in lists)
+        and all(len(one) <= context.setup.num_microbatches for one in record.counted.values())
+        and all(len(one) <= MAX_TEXT for one in (*record.hashes.values(), *decision.holders))
+        and all(len(one) <= MAX_TEXT for one in decision.receipts.values())
+        and len(record.set_losses) in (0, context.setup.train.scored_sets)
+        and len(record.boundary_bytes) < context.setup.stages
+        and len(decision.averages) <= context.setup.stages
+        and are_counts((*record.throughput.values(), record.tokens, record.seconds, record.work_seconds))
+        and are_counts((record.dropped_tokens, record.max_attention_logit or 0.0))
+        and all(map(is_profile, record.profiles.values()))
+    )

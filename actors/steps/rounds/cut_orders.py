@@ -1,0 +1,131 @@
+"""A member's part of an order. It does not grow with the mesh, but for a bit for each member that is left out."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Collection
+from dataclasses import replace
+
+from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.leader_messages import PackedRows, Plan, StartAveraging
+from actors.steps.consensus.packed_work import PackedWork, from_bitmap, is_below, to_bitmap
+from actors.steps.consensus.planned_route import ORIGIN, FlowAverage, RouteTable, has_holders
+
+Rows = dict[int, tuple[int, ...]]
+
+
+def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
+    """Return what gives each member the rows of the microbatches that begin at it, pass it or are held by it."""
+    whole = plan.routes
+    stages = 1 + max(member.stage for member in view.members)
+    places = dict[tuple[int, ...], int]()
+    regular = {index: row for index, row in whole.train.items() if not has_holders(row, stages)}
+    train = _packed(regular, places)
+    repeats = _packed({index: row for index, row in whole.train.items() if index not in regular}, places)
+    validate = _packed(whole.validate, places)
+    plans = tuple((slot, ballot, number) for slot, ballot, number in places)
+    table = replace(
+        whole, train={}, validate={}, first=next(iter(regular), whole.first), validates=bool(whole.validate)
+    )
+    idle = to_bitmap(view.route_indices(tuple(view.peers.difference(plan.workers))))
+    reset = frozenset(plan.reset)
+
+    def part(member: Voter) -> Plan:
+        peer = member.peer_id
+        (number,) = view.route_indices((member.peer_id,))
+        return replace(
+            plan,
+            routes=table,
+            rows=PackedRows(plans, *(b"".join(rows.get(number, ())) for rows in (train, validate, repeats))),
+            workers=(),
+            idle=idle,
+            reset=(peer,) if peer in reset else (),
+            slow_links=plan.slow_links if view.has_vote(peer) else (),  # only leaders need them
+            slow_workers={peer: plan.slow_workers[peer]} if peer in plan.slow_workers else {},
+        )
+
+    return part
+
+
+def _row_format(replicas: int) -> str:
+    """Microbatch, place of its plan, origin and replicas, with the holders among them."""
+    return f"<IH{1 + replicas}h"
+
+
+def _packed(rows: Rows, places: dict[tuple[int, ...], int]) -> dict[int, list[bytes]]:
+    """Return number of a member -> its rows. `places` gets the plans that they name."""
+    found: dict[int, list[bytes]] = {}
+    for index, row in rows.items():
+        place = places.setdefault(row[:ORIGIN], len(places))
+        members = row[ORIGIN:]
+        packed = struct.pack(_row_format(len(members) - 1), index, place, *members)
+        for number in set(members):
+            found.setdefault(number, []).append(packed)
+    return found
+
+
+def routes_of(plan: Plan, stages: int) -> RouteTable:
+    """Return the routes of a plan, whole or cut. Rows that cannot be read are left out."""
+    if (rows := plan.rows) is None:
+        return plan.routes
+
+    def unpacked(data: bytes, replicas: int = stages) -> Rows:
+        form = struct.Struct(_row_format(replicas))
+        found = form.iter_unpack(data[: len(data) - len(data) % form.size])
+        return {row[0]: rows.plans[row[1]] + row[2:] for row in found if row[1] < len(rows.plans)}
+
+    train = unpacked(rows.train) | unpacked(rows.repeats, 2 * stages)
+    return replace(plan.routes, train=train, validate=unpacked(rows.validate))
+
+
+def workers_of(view: CommittedView, plan: Plan) -> frozenset[str]:
+    """Return the members that compute by a plan, whole or cut."""
+    if plan.idle is None:
+        return frozenset(plan.workers)
+    is_valid = plan.idle and is_below(plan.idle, len(view.members))
+    return view.peers.difference(view.route(from_bitmap(plan.idle))) if is_valid else view.peers
+
+
+def cut_averaging(
+    view: CommittedView, order: StartAveraging, contributors: Collection[str] = ()
+) -> Callable[[Voter], StartAveraging]:
+    """Return what gives each member the group of its stage, and its own microbatches."""
+    absent = {}
+    for stage, group in order.groups.items():
+        present = frozenset(group)
+        absent[stage] = to_bitmap([n for n, one in enumerate(view.replicas(stage)) if one.peer_id not in present])
+
+    def part(member: Voter) -> StartAveraging:
+        peer = member.peer_id
+        stage = member.stage
+        bitmaps = order.bitmaps
+        whole = order.packed
+        return replace(
+            order,
+            groups={},
+            absent=absent[stage],
+            counted={peer: order.counted[peer]} if peer in order.counted else {},
+            bitmaps=bitmaps and ({peer: bitmaps[peer]} if peer in bitmaps else {}),
+            packed=whole and PackedWork.of({peer: order.work.get(peer, ())}, [[peer]], whole.steps, whole.microbatches),
+            weights={stage: weights} if (weights := order.weights_of(stage)) else None,
+            attempts={stage: attempt} if (attempt := order.attempt_of(stage)) else None,
+            flow=order.flow and _cut_flow(order.flow, stage, is_founder=peer not in contributors),
+        )
+
+    return part
+
+
+def _cut_flow(flow: FlowAverage, stage: int, *, is_founder: bool) -> FlowAverage:
+    """A receipt is about the neighbouring stages; that of the last stage about all."""
+    is_last = stage == max(flow.parts)
+    gaps = {other: gap for other, gap in flow.gaps.items() if is_last or abs(other - stage) == 1}
+    return FlowAverage({stage: flow.parts[stage]}, gaps, flow.sketch_seed if is_founder else 0)
+
+
+def with_group(view: CommittedView, stage: int, order: StartAveraging) -> StartAveraging:
+    """Return an order, whole or cut, with the group of this stage in it."""
+    if order.absent is None:
+        return order
+    replicas = view.replicas(stage)
+    absent = int.from_bytes(order.absent[: len(replicas) // 8 + 1], "little")
+    return replace(order, groups={stage: tuple(one.peer_id for n, one in enumerate(replicas) if not absent >> n & 1)})

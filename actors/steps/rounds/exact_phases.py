@@ -1,0 +1,271 @@
+"""The leader of an exact round plans until every stage has counted every microbatch, and then waits for all parts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from actors.run_events.planning import NoMicrobatchDone
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.leader_messages import AveragingStalled
+from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
+from actors.steps.recovery.view_change import lets_leave
+from actors.steps.rounds.averages import AveragingRounds
+from actors.steps.rounds.exact_planner import Planner
+from actors.steps.rounds.led_slot import LedSlot
+from actors.steps.rounds.phases import DONE_DEPTH, BaseAveragePhase, BaseWorkPhase, LeaderPhase
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.founders import founders_among
+from actors.steps.shared.shard_jobs import Purpose
+
+
+class ExactSlot(LedSlot):
+    """A slot of an exact round."""
+
+    planner: Planner
+    averaging: AveragingRounds
+
+
+class WorkPhase(BaseWorkPhase):
+    """The leader knows what members hold, and plans what is missing."""
+
+    _slot: ExactSlot
+
+    def _advance(self) -> LeaderPhase:
+        """Plan what is missing; average when nothing is."""
+        context = self._context
+        slot = self._slot
+        if slot.paused is not None or not context.setup.trains:
+            return self.name
+        planner = slot.planner
+        broadcast = slot.broadcast
+        if (seconds := planner.round.absence_s()) > 0:
+            context.timeouts.after(context.now, ("absence",), seconds, "")
+            return self.name
+        planner.reset_double_counts(broadcast.number + 1)
+        left = planner.remaining()
+        if not left and not self._round_continues():
+            left = planner.repeats()
+        elif not left and not slot.member_reports.resetting:
+            slot.disruptions.begin_step()
+            left = planner.begin_step()
+        if not left and not slot.member_reports.resetting:
+            is_saved = self._best_is_saved() and (not planner.closing or self._last_is_saved())
+            return LeaderPhase.AVERAGE if is_saved else self.name
+        if not planner.planned:
+            broadcast.send_order(planner.plan(broadcast.next(), left))
+            text = f"step {planner.step}: no microbatch came through"
+            context.timeouts.start(context.now, ("done",), "done", text, DONE_DEPTH, times=planner.timeout_factor)
+        return self.name
+
+    def _round_continues(self) -> bool:
+        """Whether another local step follows. A stop does not wait for more.
+
+        Nor does a member that could leave, except in a large round, which would then always end after one step.
+        """
+        context = self._context
+        slot = self._slot
+        progress = slot.planner.round
+        if progress.begun >= progress.length or context.peers.stopping or progress.is_repeating or progress.is_full():
+            return False
+        if self._switch_offs.going:
+            return False
+        if context.outlasts_losses or not lets_leave(context, slot.admission_queue, slot.member_reports):
+            return True
+        leaving = slot.admission_queue.leaving
+        if founders_among(context, leaving):
+            return False
+        # A contributor without work loses nothing by going at once.
+        working = [peer for peer in leaving if slot.member_reports.counted.counted.get(peer)]
+        for peer in working:
+            context.trust.enter_fault(peer, Fault.UNFINISHED)
+        return not working
+
+    def _last_is_saved(self) -> bool:
+        """Whether the run's last checkpoint is complete, or was awaited for long enough.
+
+        In a club there is no time limit: members come back, and free their disks.
+        """
+        context = self._context
+        if context.setup.hosted and context.setup.checkpoint_interval:
+            context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
+            return self._checkpoint_saver.order(self._slot.member_reports.workers())
+        left = context.times.decided_at + self._save_limit_s() - context.now
+        if self._checkpoint_saver.settled or left <= 0 or context.step <= context.setup.first_commit:
+            return True
+        if context.setup.orders_checkpoints and not self._slot.member_reports.missing_stages():
+            self._checkpoint_saver.order_if_interrupted(self._slot.member_reports.workers())
+            left = min(left, context.setup.heartbeat_s)
+        context.timeouts.after(context.now, ("saving",), left, "")
+        return False
+
+    def report(self, sender: str, report: MemberReport) -> LeaderPhase:
+        """Plan again if the member holds something else than the leader knew."""
+        slot = self._slot
+        reports = slot.member_reports
+        is_large = self._context.is_large
+        known = reports.known_of(sender)
+        before = reports.counted.counted.get(sender)
+        was_reset = sender in reports.resetting
+        reports.update(sender, report)
+        if not is_large:
+            slot.exclude_unreachable()
+        after = reports.counted.counted.get(sender)
+        if not was_reset and (before or {}).keys() - (after or {}).keys():
+            self._context.trust.enter_fault(sender, Fault.UNFINISHED)
+        # In a large mesh, a report may name microbatches of the plan before the leader hears that they are done.
+        has_only_added = is_large and (before or {}).keys() <= (after or {}).keys()
+        as_planned = has_only_added and slot.planner.follows_plan(sender, (after or {}).keys() - (before or {}))
+        is_same = before == after or (before and after and before.keys() == after.keys())  # a loss may be NaN
+        is_out = sender in reports.excluded and sender in self._context.decision.contributors
+        if not is_out and (known != reports.known_of(sender) or not (is_same or as_planned)):
+            slot.disruptions.count_report(sender)
+        elif slot.paused is None:
+            return self.name if slot.planner.is_under_way or not is_large else self.consider_soon()
+        slot.planner.planned = False
+        return self.consider_soon()
+
+    def microbatch_returned(self, sender: str, message: MicrobatchDone) -> LeaderPhase:
+        """A member that may lie is believed once for each planned route."""
+        is_passed_on = message.purpose is Purpose.VALIDATE and message.route.replicas[-1:] != (sender,)
+        if is_passed_on and sender in self._context.decision.contributors and self._context.trust.wants_own_losses:
+            return self.name
+        return self.microbatch_done(message) if self._slot.disruptions.believes_done(sender, message) else self.name
+
+    def microbatch_overdue(self, sender: str, message: MicrobatchLate) -> LeaderPhase:
+        """A member that may lie is believed only so often."""
+        context = self._context
+        if not self._slot.disruptions.believes_late(sender, message):
+            return self.name
+        key = (message.purpose, message.index)
+        if context.plan.routes.get(key) == message.route and not context.trust.hear(sender, message.peer, Fault.SLOW):
+            self._slot.planner.avoid_link(sender, message.peer, key)
+            return self._after_exclusions()
+        return self.microbatch_late(message)
+
+    def values_refused(self, witness: str, peer: str, key: tuple[Purpose, int], *, is_confirmed: bool) -> LeaderPhase:
+        """Repeat the microbatch without the sender of the values, or on one contributor's word without that link."""
+        slot = self._slot
+        if not is_confirmed:
+            slot.planner.avoid_link(witness, peer, key)
+            slot.disruptions.count(witness)
+        elif peer not in slot.member_reports.excluded:
+            slot.exclude(peer, "its neighbours have received values that are not finite")
+            slot.planner.planned = False
+        return self.work_dropped(peer, key)
+
+    def microbatch_done(self, message: MicrobatchDone) -> LeaderPhase:
+        """Average after the last one."""
+        if message.step_id != self._context.step_id:
+            return self.name
+        self._context.timeouts.restart(self._context.now, ("done",))
+        self._slot.planner.completed(message)
+        if straggler := self._slot.planner.straggler:
+            now = self._context.now
+            self._context.timeouts.after(now, ("straggler",), max(0.0, straggler.due - now), "")
+        else:
+            self._context.timeouts.cancel(("straggler",))
+        if self._slot.planner.is_under_way:
+            return self.name
+        return self._advance() if self._is_settled and self._slot.planner.planned else self._plan_again()
+
+    def _plan_again(self) -> LeaderPhase:
+        return self.consider_soon() if self._context.is_large else self._advance()
+
+    def microbatch_late(self, message: MicrobatchLate) -> LeaderPhase:
+        """Choose another route for it."""
+        self._slot.planner.late(message)
+        return self._after_exclusions()
+
+    def timeout(self, timer: str, text: str) -> LeaderPhase:
+        """When no microbatch comes through, other origins drive what is left. A straggler is avoided earlier."""
+        if timer == "straggler":
+            self._slot.planner.avoid_straggler()
+            return self._after_exclusions()
+        if timer != "done":
+            return super().timeout(timer, text)
+        self._context.notify(NoMicrobatchDone(self._slot.planner.step, text))
+        self._slot.planner.stalled()
+        self._slot.disruptions.overdue(self._slot.member_reports.workers())
+        for peer in list(self._slot.member_reports.resetting):
+            self._slot.exclude(peer, "it does not confirm that it has discarded its gradients")
+        return self._after_exclusions()
+
+    def _after_exclusions(self) -> LeaderPhase:
+        """Plan; if members are excluded, see first whether the step needs them."""
+        return self.consider_soon() if self._slot.member_reports.excluded else self._plan_again()
+
+
+class AveragePhase(BaseAveragePhase):
+    """Any loss breaks the average off, and the lost member's microbatches are planned again."""
+
+    _slot: ExactSlot
+
+    def __init__(self, slot: LedSlot) -> None:
+        super().__init__(slot)
+        self._unconfirmed: dict[str, AveragingStalled] = {}
+        """The complaints of contributors that wait for a second witness."""
+
+    def report(self, sender: str, report: MemberReport) -> LeaderPhase:
+        """Break off if a member of the round holds something else than it should average."""
+        context = self._context
+        slot = self._slot
+        known = slot.member_reports.known_of(sender)
+        averaging = slot.averaging
+        slot.member_reports.update(sender, report)
+        is_same = context.is_large and known == slot.member_reports.known_of(sender)
+        excluded = set() if is_same else slot.exclude_unreachable()
+        if excluded & averaging.members:
+            slot.disruptions.count_report(sender)
+            for peer in sorted(excluded & slot.member_reports.reachability.giving_way.keys()):
+                context.trust.enter_fault(peer, Fault.UNCONFIRMED, "it has broken off an average")
+            return self._break_off(f"{context.names(excluded)} cannot take part")
+        fits = report.commit == context.step and report.all_counted == averaging.expected(sender)
+        if sender in averaging.members and not fits:
+            slot.disruptions.miscounted(sender, averaging.expected(sender) - report.all_counted)
+            return self._break_off(f"{context.name(sender)} has counted other microbatches than planned")
+        return self.name
+
+    def averaging_stalled(self, sender: str, message: AveragingStalled) -> LeaderPhase:
+        """Average again, the second time without the member whose part is missing."""
+        context = self._context
+        averaging = self._slot.averaging
+        if not averaging.is_current(sender, message):
+            return self.name
+        named = sorted(averaging.members.intersection(message.missing))
+        confirmed = [peer for peer in named if context.trust.hear(sender, peer, Fault.STALLS)]
+        if confirmed or not named or context.trust.is_corroborated([sender]):
+            return self._stalled(sender, message, confirmed)
+        if not self._unconfirmed:
+            context.timeouts.after(context.now, ("deadline",), context.setup.min_timeout_s, "")
+        self._unconfirmed[sender] = message
+        return self.name
+
+    def _stalled(self, sender: str, message: AveragingStalled, confirmed: list[str]) -> LeaderPhase:
+        """Without anybody `confirmed`, the stall counts against the sender."""
+        context = self._context
+        slot = self._slot
+        if worst := slot.averaging.stalled(sender, replace(message, missing=tuple(confirmed)), slot.planner.lateness):
+            slot.exclude(
+                worst, "its part of the average is missing or not finite, or has an unusual size", Fault.STALLS
+            )
+        elif len(confirmed) <= 1:
+            context.trust.enter_fault(confirmed[0] if confirmed else sender, Fault.STALLS)
+        return self._break_off(f"{context.name(sender)} waits for {context.names(message.missing)}")
+
+    def timeout(self, timer: str, text: str) -> LeaderPhase:
+        """Average again, the second time without members that do not report."""
+        averaging = self._slot.averaging
+        waiting = [sender for sender in self._unconfirmed if sender not in averaging.reports]
+        if waiting and timer in ("deadline", "prepared"):
+            return self._stalled(waiting[0], self._unconfirmed[waiting[0]], [])
+        if timer != "prepared":
+            return self.consider()
+        late = averaging.not_ready()
+        if founders_among(self._context, late):  # whole stages wait, and nothing shows for whom
+            self._context.faults.excuse_round()
+        for peer in late:
+            if averaging.stalls_too_often(peer):
+                self._slot.exclude(peer, "it does not become ready to commit", Fault.STALLS)
+            else:
+                self._context.trust.enter_fault(peer, Fault.STALLS)
+        return self._break_off(f"{self._context.names(late)} was not ready in time")

@@ -1,0 +1,485 @@
+"""The leader's plans: what is missing in the current step, and who computes it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby, pairwise
+from operator import itemgetter
+
+from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, StragglerAvoided
+from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.leader_messages import Plan
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink, has_holders
+from actors.steps.pipeline.member_reports import MAX_RESETS, MemberReports
+from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
+from actors.steps.pipeline.stragglers import Segment, Straggler, StragglerWatch, segments
+from actors.steps.rounds.planner import Key, RoundPlanner
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.founders import founders_among
+from actors.steps.shared.policies import ValidationPolicy
+from actors.steps.shared.route_choice import RouteChoice, Unreachable, connected, find_route
+from actors.steps.shared.shard_jobs import Purpose
+from actors.steps.shared.step_state import StepContext
+from actors.steps.shared.timers import MAX_DOUBLINGS
+
+FEW_REPEATS = 16
+"""So many repeats fit any plan. Their rows are twice as long, so a plan otherwise has half as many as a step."""
+STRAGGLER_SPEED = 0.25
+"""A straggler's speed is taken as this share of the highest that it can have had, until it has measured a new one."""
+
+
+@dataclass(frozen=True)
+class RemainingWork:
+    """Microbatches that are not completed."""
+
+    train: list[int]
+    validate: list[int]
+    are_repeats: bool = False
+    """Whether they are of any of the round's complete steps, and need not pass the replicas that hold them."""
+
+    def __bool__(self) -> bool:
+        return bool(self.train or self.validate)
+
+
+class Planner(RoundPlanner):
+    """Plans one step at a time, and gives a late or lost microbatch another route."""
+
+    def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
+        super().__init__(context, member_reports)
+        self._late: Counter[str] = Counter()
+        """Worker -> how often a microbatch did not come back from it, since one did."""
+        self._finished: dict[Key, PlanNumber] = {}
+        """Microbatch -> plan of the newest route on which it was completed."""
+        self._stalls = 0
+        """Timeouts in this slot. Progress does not reset them: a slow link would get copies of microbatches again."""
+        self._overdue: set[Key] = set()
+        """Microbatches that did not come back in time since the last plan."""
+        self._slow_workers: dict[str, float] = {}
+        """Stragglers of this step -> tokens/s. They count as late, also if a microbatch comes back from them."""
+        self._watch = StragglerWatch[Key](context.setup, context.times.decided_at, {})
+        self.straggler: Straggler | None = None
+        """What all microbatches in flight wait for."""
+        self._open: set[Key] = set()
+        """The last plan's microbatches that are not done."""
+        self._planned_at: dict[PlanNumber, float] = {}
+        """When this leader has made each plan of the step."""
+
+    def adopt_reported(self, reports: Mapping[str, MemberReport]) -> set[Key]:
+        """Each member may hold only its own rows."""
+        return _merge_plans(self._context, self._context.trust.believed_plans(reports))
+
+    def take_over(self, given_up: Iterable[Key] = (), losses: Sequence[float] = ()) -> None:
+        """What is not under way begins again."""
+        self._overdue.update(given_up)
+        super().take_over(given_up, losses)
+
+    @property
+    def timeout_factor(self) -> float:
+        """By how much the timeout of the next plan is longer than usual, as a new plan starts the timeouts of all hops
+        again."""
+        return 2.0 ** min(self._stalls, MAX_DOUBLINGS)
+
+    def remaining(self) -> RemainingWork:
+        """Return the microbatches that at least one stage has not completed, of one of the steps that have begun."""
+        place = self.round.place
+        train = [] if self.closing else self.round.unfinished()
+        self.planned &= place in (-1, self.round.place)
+        return RemainingWork(train, self._unvalidated())
+
+    def repeats(self) -> RemainingWork:
+        """Return as many of the microbatches that complete steps have lost as a plan can have."""
+        most = max(FEW_REPEATS, self._context.setup.num_microbatches // 2)
+        lost = self.round.lost(most)
+        routes = self._context.plan.routes
+        # They come first, since only the plan remembers who may have counted them.
+        begun = self._member_reports.counted.missing(index for (_, index), one in routes.items() if one.holders)
+        self.planned &= bool(begun) or not lost
+        return RemainingWork(list(dict.fromkeys((*begun, *lost)))[:most] if lost else [], [], are_repeats=bool(lost))
+
+    def _unvalidated(self) -> list[int]:
+        count = self._validation_count
+        if len(self._validated) < count and self.round.is_local:
+            # Members may have answered late. They have taken inner steps since, so they could not validate again.
+            losses = self._context.trust.announced_losses(self._member_reports.reports, self._context.step)
+            if len(losses) == count:
+                self._validated = dict(enumerate(losses))
+        return [index for index in range(count) if index not in self._validated]
+
+    @property
+    def _validations(self) -> ValidationPolicy:
+        workers = [peer for stage in self._active for peer in stage]
+        return self._context.trust.validation_policy(self._choose_origins(workers), self._active)
+
+    def begin_step(self) -> RemainingWork:
+        """Turn to the next step of the round. Those that were late get work again, as they do after a commit."""
+        for worker, tokens_per_s in self._slow_workers.items():
+            self._member_reports.speed_changed(worker, tokens_per_s)
+        self._late.clear()
+        self._slow_workers.clear()
+        self._finished.clear()
+        self._planned_at.clear()
+        self._stalls = 0
+        self.planned = False
+        return RemainingWork(self.round.begin_step(), [])
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether the last plan is valid and not done, so that nothing needs to be looked at again."""
+        # With local steps, a report may bring the validation that the plan waits for.
+        return (
+            self.planned
+            and bool(self._open)
+            and not (self.round.is_local and self._validation_count > len(self._validated))
+        )
+
+    def follows_plan(self, peer: str, indices: Iterable[int]) -> bool:
+        """Whether a worker has counted these microbatches on their planned routes, and no other. Notes those done."""
+        routes = self._context.plan.routes
+        counted = self._member_reports.counted
+        for index in indices:
+            route = routes.get((Purpose.TRAIN, index))
+            if route is None or peer not in route.credited or counted.is_doubled(index):
+                return False
+            if not counted.missing([index]):
+                self._open.discard((Purpose.TRAIN, index))
+        return True
+
+    def completed(self, message: MicrobatchDone) -> None:
+        """A microbatch was completed."""
+        member_reports = self._member_reports
+        route = message.route
+        is_new = self._finished.get((message.purpose, message.index)) != route.plan
+        if is_new and message.purpose is Purpose.TRAIN and route.plan in self._planned_at:
+            self._context.trust.microbatch_returned(route.replicas, self._planned_at[route.plan])
+        for peer in (route.origin, *route.replicas):
+            self._late.pop(peer, None)
+        self._finished[message.purpose, message.index] = route.plan
+        self.round.completed()
+        if message.purpose is Purpose.VALIDATE:
+            self._take_validation(message)
+        elif member_reports.resetting.keys().isdisjoint(route.counting):
+            member_reports.counted.completed(message.index, message.loss, route.counting)
+            if member_reports.counted.missing([message.index]):
+                self.planned = False  # a worker that counted it is excluded
+            self._open.discard((Purpose.TRAIN, message.index))
+            if member_reports.counted.is_doubled(message.index):
+                self._open.clear()
+        self.straggler = self._watch.completed(self._context.now, (message.purpose, message.index), self._share_without)
+
+    def _take_validation(self, message: MicrobatchDone) -> None:
+        """Those microbatches that need a second route get it together, once the others are back."""
+        self._open.discard((Purpose.VALIDATE, message.index))
+        if message.index in self._validated:
+            return
+        loss = self._validations.add(message.index, message.route, message.loss)
+        is_plausible = message.tally.is_plausible(self._context.setup.train.microbatch_size // 2)
+        if is_plausible and (loss is None or loss == message.loss):
+            self._tallies[message.index] = message.tally
+        if loss is not None:
+            self._validated[message.index] = loss
+            self._report_check()
+        is_checked = bool(self._context.decision.contributors)
+        if is_checked and self._unvalidated() and all(purpose is Purpose.TRAIN for purpose, _ in self._open):
+            self.planned = False
+
+    def _share_without(self, segment: Segment) -> float:
+        """Return the share of its stage's speed that is left without a worker. Without a link, all of it is left, but
+        only if both ends have other replicas: else the link stands for the worker that has them."""
+        reports = self._member_reports
+        speeds = self._context.speeds
+        late = self.lateness
+        if reports.resets > MAX_RESETS:
+            return 0.0
+        left = []
+        for peer in segment:
+            stage = self._active[reports.stage_of(peer) or 0]
+            left.append(sum(speeds.of(other) for other in stage if other != peer and other not in late))
+        return float(all(left)) if len(segment) > 1 else left[0] / (left[0] + speeds.of(segment[0]))
+
+    @property
+    def lateness(self) -> Counter[str]:
+        """Worker -> how often it has held up microbatches."""
+        return self._late + Counter(self._slow_workers.keys())
+
+    def avoid_straggler(self) -> None:
+        """Give other routes to the microbatches that pass the straggler, if there still is one."""
+        context = self._context
+        straggler = self.straggler
+        if straggler is None:
+            return
+        seconds = context.now - straggler.since
+        match straggler.segment:
+            case (one, other):
+                avoided = context.speeds.avoided_links(context.step)
+                context.speeds.slow_links = (*avoided, SlowLink((one, other), context.step))
+            case (worker,):
+                highest = (straggler.returned + 1) * context.setup.tokens_per_microbatch / seconds
+                self._slow_workers[worker] = STRAGGLER_SPEED * highest
+                context.trust.enter_fault(worker, Fault.SLOW if straggler.returned else Fault.HOLDS_UP)
+        self._overdue.update(key for key, route in context.plan.routes.items() if straggler.segment in segments(route))
+        self.planned = False
+        names = tuple(map(context.named, straggler.segment))
+        context.notify(StragglerAvoided(self.step, names, seconds))
+
+    def late(self, message: MicrobatchLate) -> None:
+        """A microbatch did not come back from a participant in time: others get what that one has."""
+        if self._context.plan.routes.get((message.purpose, message.index)) == message.route:
+            if not self.round.excuses(message.peer):
+                self._late[message.peer] += 1
+                self._context.trust.enter_fault(message.peer, Fault.SLOW)
+            self._overdue.add((message.purpose, message.index))
+            self.planned = False
+
+    def avoid_link(self, one: str, other: str, key: Key) -> None:
+        """Repeat a microbatch without the link on which it was lost, if nothing shows which end is to blame."""
+        context = self._context
+        route = context.plan.routes.get(key)
+        if route is None:
+            return
+        hops = (route.origin, *route.replicas)
+        avoided = context.speeds.avoided_links(context.step)
+        for link in pairwise(hops):
+            if set(link) == {one, other} and all(known.ends != link for known in avoided):
+                context.speeds.slow_links = (*avoided, SlowLink(link, context.step))
+        self._overdue.add(key)
+        self.planned = False
+
+    def dropped(self, peer: str, key: Key | None, number: int) -> None:
+        """Let order `number` repeat a microbatch that a worker has spoilt, or with None all its work.
+
+        The worker then discards once more. Otherwise, microbatches that are still on their way back would be credited
+        to it, and those on their way to it might be counted twice.
+        """
+        reports = self._member_reports
+        if key is not None:
+            route = self._context.plan.routes.get(key)
+            if route is not None and peer in route.replicas:
+                self._overdue.add(key)
+                self.planned = False
+        elif reports.is_worker(peer):
+            reports.resetting[peer] = number
+            reports.counted.forget(peer)
+            reports.attempts.forget(peer)
+            self.planned = False
+
+    def reset_double_counts(self, number: int) -> None:
+        """If replicas have counted the same microbatch, order `number` tells all but one to discard their gradients."""
+        context = self._context
+        member_reports = self._member_reports
+        member_reports.counted.workers = frozenset(member_reports.workers())
+        late = self.lateness
+        for peer in sorted(member_reports.counted.to_reset(lambda peer: late[peer])):
+            member_reports.resetting[peer] = number
+            member_reports.resets += 1
+            member_reports.counted.forget(peer)
+            self.planned = False
+            context.notify(CountedTwice(self.step, context.named(peer)))
+
+    def stalled(self) -> None:
+        """No microbatch was completed in time, so all start again, on other routes if possible."""
+        self._stalls += 1
+        self.planned, excused = False, self.round.excuses()
+        if not excused:
+            self._enter_stall()
+        for key, route in self._context.plan.routes.items():
+            if self._finished.get(key) != route.plan:
+                self._late.update(() if excused else {route.origin, *route.replicas})
+                self._overdue.add(key)
+
+    def _enter_stall(self) -> None:
+        """If all lost microbatches begin at one contributor, it has not sent them, or has not complained."""
+        context = self._context
+        origins = {route.origin for key, route in context.plan.routes.items() if key in self._open}
+        if len(origins) == 1:
+            context.trust.enter_fault(origins.pop(), Fault.SLOW)
+
+    def plan(self, number: int, left: RemainingWork) -> Plan:
+        """Return the order that gives each remaining microbatch a route. One that is under way keeps its route."""
+        context = self._context
+        member_reports = self._member_reports
+        claims = {peer: report.tokens_per_s for peer, report in member_reports.reports.items()}
+        context.speeds.learn(context.trust.believed_speeds(claims))
+        workers = member_reports.active_workers()
+        place = (context.paxos.slot, context.paxos.promised, number)
+        self._active = member_reports.by_stage(workers)
+        routes = self._routes(place, workers, left)
+        self._planned_at[place] = context.now
+        opens_round = self.round.is_local and not (context.plan.routes or member_reports.counted.ever_counted)
+        self._open = set(routes)
+        chosen = {
+            index for (purpose, index), route in routes.items() if purpose is Purpose.TRAIN and route.plan == place
+        }
+        again = map(context.place, sorted(chosen & member_reports.counted.ever_counted))
+        for step, places in groupby(again, key=itemgetter(0)):
+            context.notify(MicrobatchesRepeated(step, tuple(index for _, index in places)))
+        done = self.round.begun * context.setup.num_microbatches - len(left.train)
+        self._watch = StragglerWatch(context.setup, context.times.decided_at, routes, done, self.round.begun)
+        self.planned = True
+        self.straggler = None
+        self._overdue.clear()
+        member_reports.counted.interrupted.clear()
+        reset = tuple(sorted(member_reports.resetting))
+        slow = context.speeds.avoided_links(context.step), dict(self._slow_workers)
+        table = context.route_table(routes)
+        if self.round.is_local:
+            validated = () if left.validate else tuple(self._losses())
+            table = replace(table, losses=tuple(self.round.losses), validated=validated)
+        if left.are_repeats:
+            table = replace(table, first=(self.round.begun - 1) * context.setup.num_microbatches)
+        order = Plan(*place, context.step, table, tuple(workers), reset, *slow, opens_round=opens_round)
+        return replace(order, drops_averages=member_reports.attempts.are_wrong)
+
+    def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
+        context = self._context
+        member_reports = self._member_reports
+        before = self._context.plan.routes
+        stages = self._averaging_workers() if left.are_repeats else self._active
+        choice = context.mesh.route_choice(
+            stages,
+            self._choose_origins(workers),
+            {peer: context.speeds.of(peer) for peer in workers},
+            member_reports.unreachable,
+            self.lateness,
+            self._slow_links(),
+        )
+        keys = [(Purpose.VALIDATE, index) for index in left.validate] + [(Purpose.TRAIN, index) for index in left.train]
+        able = set(workers) - member_reports.counted.interrupted - context.plan.interrupted
+        avoided = {peer for stage in stages if (late := choice.late.keys() & stage) != set(stage) for peer in late}
+        avoided.update(set(workers).difference(*stages))
+        kept = {
+            key: route
+            for key in keys
+            if (route := before.get(key)) is not None
+            and bool(route.holders) == left.are_repeats
+            and avoided.isdisjoint(route.replicas)
+            and self._continues(key, route, able, choice.unreachable)
+        }
+        for route in kept.values():
+            choice.take(route.origin, route.replicas)
+
+        new = [key for key in keys if key not in kept]
+        for key in self._overdue & before.keys():
+            if key[0] is Purpose.VALIDATE:
+                self._validations.missed(before[key])
+        if left.are_repeats:
+            chosen = self._shared_routes(place, choice, new)
+        else:
+            chosen = {key: PlannedRoute(place, *choice.choose(key[1], self._holders(key))) for key in new}
+        return {key: kept[key] if key in kept else chosen[key] for key in keys}
+
+    def _choose_origins(self, workers: list[str]) -> list[str]:
+        """An origin reports the loss, and the run's last validation should not rest on a stranger's word."""
+        reports = self._member_reports
+        origins = reports.origins()
+        if not self.closing:
+            return origins
+        readers = [peer for peer in workers if reports.reports[peer].data_ok]
+        return founders_among(self._context, origins) or founders_among(self._context, readers) or origins
+
+    def _shared_routes(self, place: PlanNumber, choice: RouteChoice, keys: list[Key]) -> dict[Key, PlannedRoute]:
+        """Return routes for repeats. They go to the lanes in turn, although a lost member's are all of one lane."""
+        routes = {}
+        for turn, (_, series) in enumerate(groupby(keys, lambda key: self.round.series_of(key[1]))):
+            before: Route = ("",) * self._context.setup.stages
+            for key in series:
+                known = self._member_reports.counted.holders(key[1])
+                wanted = zip(known, self._holders(key), before, strict=True)
+                origin, before = choice.choose(turn, tuple("" if has else may or last for has, may, last in wanted))
+                holders = tuple(has or new for has, new in zip(known, before, strict=True))
+                routes[key] = PlannedRoute(place, origin, before, holders)
+        return routes
+
+    def _averaging_workers(self) -> list[list[str]]:
+        """Return the workers of each stage without those whose work would make it begin its average anew."""
+        reports = self._member_reports
+        stages = [
+            taking_part if set(taking_part := reports.attempts.taking_part(stage)) - self.lateness.keys() else stage
+            for stage in self._active
+        ]
+        return stages if find_route(stages, reports.unreachable) else self._active
+
+    def _slow_links(self) -> dict[str, set[str]]:
+        """Return the links to avoid. After many resets, repeated microbatches must reach those that have them."""
+        context = self._context
+        found = dict[str, set[str]]()
+        for link in context.speeds.avoided_links(context.step) if self._member_reports.resets <= MAX_RESETS else ():
+            found.setdefault(link.ends[0], set()).add(link.ends[1])
+        return found
+
+    def _continues(self, key: Key, route: PlannedRoute, able: set[str], unreachable: Unreachable) -> bool:
+        """Whether a microbatch is under way on its route, and can come back."""
+        members = (route.origin, *route.replicas)
+        return (
+            key not in self._overdue
+            and self._finished.get(key) != route.plan
+            and able.issuperset((*members, *route.counting))
+            and self._member_reports.reports[route.origin].data_ok
+            and all(connected(one, other, unreachable) for one, other in pairwise(members))
+        )
+
+    def _holders(self, key: Key) -> Route:
+        """Return the replica of each stage that has counted a microbatch, or may have; empty strings where none has."""
+        nothing = ("",) * self._context.setup.stages
+        before = self._context.plan.routes.get(key)
+        if key[0] is Purpose.VALIDATE:
+            return self._validations.wanted(key[1]) or nothing
+        counted = self._member_reports.counted
+        possible = [peer if peer not in counted.interrupted else "" for peer in before.credited] if before else nothing
+        if (
+            self.round.is_local
+        ):  # one that was interrupted may still have it, and would lose its round by a double count
+            former = [peer for peer, indices in counted.formerly.items() if key[1] in indices]
+            able = [peer for peer in (*former, *(before.credited if before else ())) if peer in counted.workers]
+            possible = [peers[-1] if peers else "" for peers in self._member_reports.by_stage(able)]
+        return tuple(known or maybe for known, maybe in zip(counted.holders(key[1]), possible, strict=True))
+
+
+# The plan that a new leader continues, from the rows that members hold of it.
+
+
+def _merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> set[Key]:
+    """Adopt the newest route that any member knows of each microbatch. Return those that a member has given up.
+
+    Members may have followed different plans. A route that a later one has replaced still tells who may have counted
+    its microbatch, but the microbatch does not come back on it.
+    """
+    ours = (context.paxos.slot, context.paxos.promised)
+    earlier = {peer: one for peer, one in reports.items() if one.last_plan[:2] < ours}  # else no plan could replace it
+    newest = max(earlier.values(), key=lambda report: report.last_plan, default=None)
+    if newest is None:
+        return set()
+    if not context.cuts_orders:
+        context.adopt_plan(newest.last_plan, newest.routes)
+        return set()
+    rows: dict[Purpose, dict[int, tuple[int, ...]]] = {Purpose.TRAIN: {}, Purpose.VALIDATE: {}}
+    for report in earlier.values():
+        for purpose, merged in rows.items():
+            theirs = _rows(report, purpose)
+            merged |= {index: row for index, row in theirs.items() if row > merged.get(index, ())}
+    size = context.setup.num_microbatches
+    stages = context.setup.stages
+    first = next(
+        (index for index, row in newest.routes.train.items() if not has_holders(row, stages)), newest.routes.first
+    )
+    train = {
+        index: row
+        for index, row in sorted(rows[Purpose.TRAIN].items())
+        if index // size == first // size or has_holders(row, stages)
+    }
+    context.plan.last_plan, number = (0, 0, 0), max(newest.last_plan, context.plan.last_plan)
+    context.adopt_plan(number, replace(newest.routes, train=train, validate=rows[Purpose.VALIDATE]))
+    return {
+        (purpose, index)
+        for (purpose, index), route in context.plan.routes.items()
+        for peer in (route.origin, *route.replicas)
+        if (one := earlier.get(peer)) is not None
+        and one.last_plan >= route.plan
+        and _rows(one, purpose).get(index) != rows[purpose][index]
+    }
+
+
+def _rows(report: MemberReport, purpose: Purpose) -> dict[int, tuple[int, ...]]:
+    return report.routes.train if purpose is Purpose.TRAIN else report.routes.validate

@@ -1,0 +1,245 @@
+"""What a kind of round decides about one replica's average: how parts are added, and which are refused."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Protocol
+
+import numpy as np
+
+from actors.steps.averaging.allreduce import AllReduce
+from actors.steps.averaging.formats import AverageFormat
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
+from actors.steps.averaging.part_sizes import PartSizes, steps_of
+from actors.steps.consensus.evidence import SignedSum
+from actors.steps.consensus.leader_messages import StartAveraging
+from actors.steps.shared.arrays import Chunk, Float32, KeptGradient, sum_of_squares
+from actors.steps.shared.part import Part
+from actors.steps.shared.step_state import StepContext
+
+Refusal = tuple[str, ...] | None
+"""Those who have spoilt an average, as far as they are known; None if it is sound."""
+
+
+@dataclass(frozen=True)
+class CompletedAverage:
+    """A finished round."""
+
+    step: int
+    digest: str
+    """The hash by which a decision names it."""
+    sum_of_squares: float
+    average: Float32 | KeptGradient
+    hashes: tuple[bytes, ...]
+    """The hashes of the chunks in which the replicas have added it."""
+    replicas: int
+    sums: tuple[SignedSum, ...] = ()
+    """The signed sums, in a signed round."""
+    length: int = 1
+    """Steps that it stands for."""
+    codes: tuple[Chunk, ...] = ()
+    """The bytes of a rounded average's chunks, from which `average` was decoded."""
+    other_sums: tuple[slice, Float32] | None = None
+    """The place and the values of a codec's sums that `average` lacks, because it is shared with another result."""
+
+    def exchange_sums(self) -> None:
+        """Put those into the vector. A second call undoes that."""
+        if self.other_sums is not None and not isinstance(self.average, KeptGradient):
+            place, sums = self.other_sums
+            present = self.average[place].copy()
+            self.average[place] = sums
+            sums[:] = present
+
+
+class Replica(Protocol):
+    """What `PartRules` may use of their `ReplicaRound`."""
+
+    sizes: PartSizes | None
+
+    def known(self, digest: str) -> CompletedAverage | None:
+        """Return the complete average with that digest."""
+
+
+class PartRules(Part, ABC):
+    """A `ReplicaRound` calls these for each attempt, in this order. It passes on `decided` and `shards_lost`."""
+
+    lone_replica_keeps_gradient: ClassVar[bool]
+    """Whether a stage's only replica need not take its gradient out of the shards."""
+
+    def __init__(self, context: StepContext, replica: Replica) -> None:
+        super().__init__(context)
+        self._replica = replica
+
+    @property
+    def worth_resuming_s(self) -> float:
+        """An average that has run for less time begins anew after a loss."""
+        return self._context.setup.min_timeout_s
+
+    def heard(self, peer: str, message: GradientSlice) -> None:
+        """A slice has come, of any attempt."""
+
+    @abstractmethod
+    def cut_for(self, order: StartAveraging) -> int:
+        """Return the number of replicas for which the chunks of a new average are cut."""
+
+    def rounding_key(self, order: StartAveraging) -> tuple[int, int]:
+        """Return the `key` that the all-reduce is going to have."""
+        stage = self._context.me.stage
+        group, _ = self._context.mesh.seated(order.groups[stage], order.weights_of(stage))
+        return order.step, group.index(self._context.me.peer_id)
+
+    @abstractmethod
+    def all_reduce(
+        self, order: StartAveraging, values: Float32, squares: float, format_: AverageFormat, final: Sequence[Chunk]
+    ) -> AllReduce:
+        """Begin an attempt with this replica's part, which has this sum of squares, after the `final` chunks."""
+
+    def is_signed(self, message: GradientSlice, values: Chunk) -> bool:
+        """Whether a slice's sender signs the hash of its values."""
+        return False
+
+    @abstractmethod
+    def outgoing(self, message: GradientSlice, values: Chunk, hashed: bytes = b"") -> GradientSlice:
+        """Return a slice with what this replica declares about it. `hashed` is its hash, if that is known."""
+
+    def takes(self, peer: str, message: GradientSlice, array: Any, hashed: bytes = b"") -> bool:
+        """Whether a slice of this attempt is for the all-reduce. `hashed` is its hash, if that is known."""
+        return True
+
+    def measurement(self, message: GradientSlice, array: Any) -> Callable[[], float] | None:
+        """Return how to get the sum of the squares of such a slice, in any thread; None if no judgement needs it."""
+        return None
+
+    def refusal_of_slice(self, peer: str, message: GradientSlice, array: Any, squares: float | None = None) -> Refusal:
+        """Judge such a slice before it is added. `squares` is the result of its `measurement`, if that has been run."""
+        return None
+
+    def took(self, message: GradientSlice) -> None:
+        """The all-reduce has had a slice."""
+
+    def refusal_so_far(self) -> Refusal:
+        """Judge the chunks that another attempt is about to keep."""
+        return None
+
+    @abstractmethod
+    def refusal(self, reduce: AllReduce, order: StartAveraging) -> Refusal:
+        """Judge the complete average."""
+
+    def stop(self) -> None:
+        """The attempt has ended."""
+
+    def finish(self, order: StartAveraging, done: CompletedAverage, report: Callable[[CompletedAverage], None]) -> None:
+        """Call `report` with the average that may be committed, now or later. Each order may ask again."""
+        report(done)
+
+    @property
+    def probed_by(self) -> tuple[str, ...]:
+        """For `ReadyToCommit`."""
+        return ()
+
+    def sketches(self, order: StartAveraging, average: Float32) -> tuple[tuple[float, ...], ...]:
+        """Return `ReadyToCommit.sketches`."""
+        return ()
+
+
+# One replica's average in an exact round: all parts are added as they are, or one of unusual size ends it.
+
+
+class ExactPartRules(PartRules):
+    """In a run that checks work, it compares the norms of the parts."""
+
+    lone_replica_keeps_gradient = True
+
+    def __init__(self, context: StepContext, replica: Replica) -> None:
+        super().__init__(context, replica)
+        self._judged: tuple[PartSizes, AverageFormat] | None = None
+        """The norm check and the format of this round; None without checks, or if the step only prepares the codec."""
+
+    def heard(self, peer: str, message: GradientSlice) -> None:
+        """Note the size that its sender declares."""
+        sizes = self._replica.sizes
+        if sizes is not None and message.part is not None and message.step_id == self._context.step_id:
+            sizes.heard(peer, message.part)
+
+    def cut_for(self, order: StartAveraging) -> int:
+        """All replicas of the group."""
+        return len(order.groups[self._context.me.stage])
+
+    def all_reduce(
+        self, order: StartAveraging, values: Float32, squares: float, format_: AverageFormat, final: Sequence[Chunk]
+    ) -> AllReduce:
+        """Begin the check of the sizes, too."""
+        context = self._context
+        sizes = self._replica.sizes
+        self._judged = None
+        group, grid = context.mesh.seated(order.groups[context.me.stage], order.weights_of(context.me.stage))
+        if sizes is not None and not context.setup.codec_steps.prepares(order.step):
+            self._judged = sizes, format_
+            work = order.work.get(context.me.peer_id, ())
+            own = PartSize(len(work), math.sqrt(squares), steps_of(work, context.setup.num_microbatches), order.length)
+            total = order.length * context.setup.num_microbatches
+            sizes.begin(group, own, order.work, total, on_grid=grid is not None, resumes=bool(final))
+        return AllReduce(
+            group,
+            context.me.peer_id,
+            values,
+            in_place=values.flags.writeable,
+            format_=format_,
+            key=order.step,
+            weights=order.weights_of(context.me.stage),
+            signed=order.signed,
+            grid=grid,
+            final=final,
+            resumable=order.attempt_of(context.me.stage) is not None,
+        )
+
+    def outgoing(self, message: GradientSlice, values: Chunk, hashed: bytes = b"") -> GradientSlice:
+        """Declare the part's size, if that is checked."""
+        return message if self._judged is None else replace(message, part=self._judged[0].own)
+
+    def measurement(self, message: GradientSlice, array: Any) -> Callable[[], float] | None:
+        """Rounded slices are decoded for it only under suspicion."""
+        if self._judged is None:
+            return None
+        sizes, format_ = self._judged
+        chunk = message.chunk
+        is_measured = sizes.measures_rounded or not format_.rounds
+        if not (is_measured and 0 <= chunk < format_.count and format_.fits(chunk, array)):
+            return None
+
+        def measure() -> float:
+            with np.errstate(invalid="ignore"):
+                return sum_of_squares(format_.values(chunk, array))
+
+        return measure
+
+    def refusal_of_slice(self, peer: str, message: GradientSlice, array: Any, squares: float | None = None) -> Refusal:
+        """Note the size of a slice and of its sender's part."""
+        if self._judged is None:
+            return None
+        sizes = self._judged[0]
+        are_all_known = sizes.declare(peer, message.part)
+        if squares is None and (measure := self.measurement(message, array)):
+            squares = measure()
+        if squares is not None:
+            sizes.add_slice(peer, message.chunk, squares, is_sum=message.phase is not AllReducePhase.SCATTER)
+            if sizes.overflows(peer):
+                return sizes.refuse_sum(peer)
+        return sizes.refused() if are_all_known else None
+
+    def refusal_so_far(self) -> Refusal:
+        """Whoever has sent too much must not stay in the average by going before the last check."""
+        return None if self._judged is None else self._judged[0].refused()
+
+    def refusal(self, reduce: AllReduce, order: StartAveraging) -> Refusal:
+        """The average has to fit the declared sizes."""
+        if self._judged is None:
+            return None
+        sizes = self._judged[0]
+        culprits = sizes.refused(reduce.sum_of_squares)
+        if culprits is None:
+            sizes.accept(reduce.digest, reduce.sum_of_squares)
+        return culprits

@@ -1,0 +1,134 @@
+"""If voters may lie, replicas sign the average that they hold, so that voters of other stages can check a commit.
+
+Otherwise a leader could name an average that does not exist: the replicas of one stage are too few to outvote it.
+Where replicas report different averages, signed sums prove who is wrong; see `schema/signed_sum.py`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from actors.steps.averaging.ownership import owner_of
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.evidence import SignedSum
+from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.consensus.proof import DecisionProofs, Work
+from actors.steps.consensus.schema import digest
+from actors.steps.shared.arrays import average_digest, same_squares
+from actors.steps.shared.policies import ReduceTree
+from actors.steps.shared.step_state import StepContext
+
+TOLERANCE = 1e-5
+"""The tolerance between sums of squares. A leader is stricter."""
+SIGNED_TWO = "it has signed two sums"
+
+
+def statement(average_hash: str, squares: float, group: Iterable[str], counted: Work) -> SignedSum:
+    """Return what a replica signs: the average, who has made it, and from which microbatches."""
+    return SignedSum(0, digest((average_hash, {peer: sorted(counted.get(peer, ())) for peer in group})), squares)
+
+
+def statement_of(
+    context: StepContext, peer: str, said: tuple[str, float], group: Iterable[str], counted: Work, length: int
+) -> SignedSum:
+    """Return what one replica signs of an average's hash and squares. With cut orders it knows no work but its own."""
+    if not context.cuts_orders:
+        return statement(*said, group, counted)
+    return SignedSum(0, digest((said[0], " ".join(group), sorted(counted.get(peer, ())), length)), said[1])
+
+
+def sign_average(context: StepContext, said: SignedSum) -> SignedSum:
+    """Sign a statement for the present slot. No round has its number."""
+    return context.proofs.sign_sum((context.paxos.slot, -1, -1), 0, said)
+
+
+def has_signed(context: StepContext, peer: str, said: SignedSum, signed: SignedSum | None, tolerance: float) -> bool:
+    """Whether a replica has signed a statement in the present slot."""
+    if signed is None or signed.digest != said.digest or not same_squares(signed.squares, said.squares, tolerance):
+        return False
+    return context.proofs.is_sum((context.paxos.slot, -1, -1), 0, peer, signed)
+
+
+def averages_error(context: StepContext, leader: str, decision: Decision, signed: Mapping[str, SignedSum]) -> str:
+    """Return why a commit does not follow from what its holders have signed; empty if it does.
+
+    Of each stage, one signature more is checked than voters may lie.
+    """
+    assert decision.record is not None
+    enough = context.view.tolerated + 1
+    work = decision.work
+    total = 0.0
+    holders = frozenset(decision.holders)
+    microbatches = list(range(context.setup.num_microbatches * (decision.step - context.step)))
+    for stage, average_hash in decision.averages.items():
+        replicas = context.view.replicas(stage)
+        group = [one.peer_id for one in replicas if one.peer_id in holders]
+        if group == [leader] and len(replicas) > enough:
+            return f"its leader would be the only holder of stage {stage}"
+        if sorted(index for peer in group for index in work.get(peer, ())) != microbatches:
+            return f"stage {stage} has not counted each microbatch once"
+        squares = signed[group[0]].squares if group[0] in signed else 0.0
+        for peer in group[:enough]:
+            said = statement_of(context, peer, (average_hash, squares), group, work, decision.step - context.step)
+            if not has_signed(context, peer, said, signed.get(peer), TOLERANCE):
+                return f"the replicas of stage {stage} have not signed this average"
+        total += squares
+    norm = decision.record.grad_norm or 0.0
+    return "" if same_squares(total, norm * norm, TOLERANCE) else "its norm does not follow from the signed averages"
+
+
+def disproved(
+    proofs: DecisionProofs,
+    order: StartAveraging,
+    reports: Mapping[str, ReadyToCommit],
+    grid_of: Callable[[int], ReduceTree | None] = lambda replicas: None,
+    seated: Callable[[Sequence[str], tuple[int, ...]], tuple[tuple[str, ...], ReduceTree | None]] | None = None,
+) -> dict[str, str]:
+    """Return replicas that the signed sums of a round prove wrong -> how. It needs no majority.
+
+    `seated` returns the places and the grid of a group with these weights. Without it, `grid_of` gives the grid.
+    """
+    found: dict[str, str] = {}
+    for stage, group in order.groups.items():
+        if len({(reports[peer].average_hash, reports[peer].sum_of_squares) for peer in group}) == 1:
+            continue
+        weights = order.weights_of(stage)
+        places, grid = seated(group, weights) if seated else (group, grid_of(len(group)))
+        owner = partial(owner_of, group=places, weights=weights, grid=grid)
+        claims = {
+            peer: _Claim(reports[peer].average_hash, reports[peer].sum_of_squares, reports[peer].sums) for peer in group
+        }
+        true = {claim for claim in set(claims.values()) if _is_proven(proofs, order, owner, claim)}  # most are equal
+        proven = [peer for peer in group if claims[peer] in true]
+        for peer in group:
+            if proven and peer not in proven:
+                found[peer] = "its average is not the one that the replicas of its stage have signed"
+        for chunk, sums in enumerate(zip(*(reports[peer].sums for peer in proven), strict=False)):
+            if len(set(sums)) > 1:
+                found[owner(chunk)] = f"{SIGNED_TWO} for chunk {chunk} of the average"
+                break
+    return found
+
+
+class _Claim(NamedTuple):
+    """What a report says about the average."""
+
+    average_hash: str
+    sum_of_squares: float
+    sums: tuple[SignedSum, ...]
+
+
+def _is_proven(proofs: DecisionProofs, order: StartAveraging, owner: Callable[[int], str], report: _Claim) -> bool:
+    """Whether hash and norm in a report follow from sums that their owners have signed in this round."""
+    sums = report.sums
+    number = (order.slot, order.ballot, order.number)
+    return (
+        {one.chunks for one in sums} == {len(sums)}
+        and average_digest(one.digest for one in sums) == report.average_hash
+        and math.isfinite(report.sum_of_squares)
+        and same_squares(sum(one.squares for one in sums), report.sum_of_squares)
+        and all(proofs.is_sum(number, chunk, owner(chunk), one) for chunk, one in enumerate(sums))
+    )

@@ -1,7 +1,0 @@
-"""Which replicas serve a microbatch: by their speed, around those that are cut off, and around stragglers.
-
-The messages of a long round do not grow with members times microbatches. They name the replica of
-each stage for the microbatches of the first step, and for each later step only the exceptions to the one before. In a
-large mesh, routes repeat while speeds and members stay, so most steps add a few bytes. A round whose routes fill half
-of their room in a message ends early.
-"""

@@ -1,0 +1,473 @@
+"""Effects: what the step protocol wants done, in order. Each docstring names the event that answers it, if any."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from actors.run_events.base import RunEvent
+from actors.steps.consensus.acceptor_state import AcceptorState
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.details import Details
+from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
+from actors.steps.shared.shard_jobs import Job, Payload, Tensors, TokensOf
+from checkpoint.format.holdings import Holding
+from sharding.plan.steering import Change
+
+EVERYONE = "*"
+"""In place of a receiver: all other members of a large mesh. `Forwarder` turns it into messages to some."""
+
+
+@dataclass(frozen=True)
+class Send:
+    """Send a message to another participant."""
+
+    to: str
+    message: object
+    payload: Payload = ()
+
+
+@dataclass(frozen=True)
+class Compute:
+    """Compute a job on the shards; answered by `Computed`."""
+
+    job: Job
+
+
+@dataclass(frozen=True)
+class Recompute:
+    """Compute another replica's pass again, uncounted; answered by `Recomputed`. Tensors that a pass lacks are ()."""
+
+    number: int
+    """Differs from that of all other requests of this participant."""
+    step: int
+    index: int
+    given: Payload
+    """The stage's input."""
+    sent: Tensors
+    """The activation that the other replica has made of it."""
+    gradient: Tensors
+    """The gradient that has come back."""
+    returned: Tensors
+    """The other replica's gradient of the input."""
+    seed: bytes
+    """The seed of the random projections."""
+    common: bool = True
+    """With the weights of the last commit, even if this replica has taken inner steps since."""
+    perturbed: bool = False
+    """With a little noise, as another machine's rounding adds."""
+    given_digest: bytes = b""
+    """The hash that token ids from the corpus must have, if any. Else the results are no numbers."""
+
+
+@dataclass(frozen=True)
+class Cheat:
+    """Fault injection: the shards do wrong work from now on."""
+
+    lie: str
+    """One of `fault_schedule.WRONG_WORK`, or `Lie.NAN`, which spoils only one pass."""
+
+
+@dataclass(frozen=True)
+class Steer:
+    """These are all changes of the run's settings. New shards get them before any work. Nothing answers it."""
+
+    changes: tuple[Change, ...]
+
+
+@dataclass(frozen=True)
+class PartRounding:
+    """How a replica is going to round its part of an average. A card may do that while it exports the part."""
+
+    replicas: int
+    """The number of replicas for which the chunks are cut."""
+    key: tuple[int, int]
+    size: int
+    """The bytes of the chunks that a card rounds: `RoundedFormat.regular_bytes`."""
+
+
+@dataclass(frozen=True)
+class ExportGradient:
+    """Export the accumulated gradient from the shards; answered by `GradientExported`."""
+
+    step: int
+    number: int
+    """Differs from that of all other requests of this participant."""
+    alone: bool = False
+    """No other participant needs the values, so a `KeptGradient` may take their place."""
+    length: int = 1
+    """Steps of the round that begins with `step`. With local steps, the change of the weights is exported."""
+    rounding: PartRounding | None = None
+
+
+@dataclass(frozen=True)
+class InnerStep:
+    """Update this replica's own weights with the gradients that it has counted since the last such step."""
+
+    step: int
+    """Whose learning rate it has."""
+    drops_rest: bool = False
+    """Whether the microbatches up to this step that still wait for their gradients are given up."""
+
+
+@dataclass(frozen=True)
+class Discard:
+    """Discard the gradients, inner steps and stashed activations since the last commit."""
+
+    forgets_moments: bool = False
+    """Whether the inner optimizer forgets its moments even if it has taken no step since."""
+
+
+@dataclass(frozen=True)
+class ExportState:
+    """Let other replicas fetch the shards' state, from a file on the local disk, while training continues; answered by
+    `StateExported` or `StateNotExported`."""
+
+    commit: int
+    is_live: bool = False
+    """Whether it is read only until the next update, so that the shards need not write it."""
+    timeline: int | None = None
+    """That of the commit, if the file should also be kept as its snapshot."""
+
+
+@dataclass(frozen=True)
+class ReadTokens:
+    """Read a microbatch from the corpus's store; answered by `TokensRead`, unless there is a `TokensUnreadable`."""
+
+    tokens: TokensOf
+
+
+@dataclass(frozen=True)
+class StoreChunk:
+    """Write a fetched chunk of a state to the local disk if its hash is right; answered by `ChunkStored`."""
+
+    commit: int
+    chunk: int
+    chunk_size: int
+    """Elements of all chunks but the last."""
+    digest: bytes
+    """The hash that it should have."""
+    values: Float32
+    peer: str
+    """The replica that sent it."""
+
+
+@dataclass(frozen=True)
+class LoadState:
+    """Load a state whose chunks are all stored into the shards; answered by `StateLoaded` or `StateNotLoaded`."""
+
+    commit: int
+
+
+@dataclass(frozen=True)
+class OpenWeights:
+    """Hash the stage's frozen weights, so that other replicas can fetch them; answered by `WeightsOpened`."""
+
+
+@dataclass(frozen=True)
+class StoreWeights:
+    """Write a fetched chunk of frozen weights to the local disk; answered by `WeightsStored`, unless the disk fails."""
+
+    digest: str
+    """The hash of all the weights; see `WeightsOffer`."""
+    types: tuple[str, ...]
+    chunk: int
+    chunk_size: int
+    """Elements of all chunks but the last."""
+    values: Float32
+
+
+@dataclass(frozen=True)
+class KeepWeights:
+    """Build shards with frozen weights whose chunks are all stored; answered by `ShardsReady` or `WeightsMissing`."""
+
+    digest: str
+    types: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class DropWeights:
+    """Delete fetched frozen weights, and end the shards; answered by `ShardsLost`."""
+
+
+@dataclass(frozen=True)
+class SaveAcceptorState:
+    """Write the acceptor state to disk before any of the effects that follow is carried out."""
+
+    state: AcceptorState
+
+
+@dataclass(frozen=True)
+class AppliedRound:
+    """A decided average, in the chunks in which it has travelled."""
+
+    before: tuple[int, int]
+    """Timeline and commit of the state to which it was applied."""
+    chunks: tuple[Chunk, ...]
+    elements: int
+    replicas: int
+    codec_learns: bool
+
+
+@dataclass(frozen=True)
+class SaveSnapshot:
+    """Write the shards' state to the local disk while training continues; answered by `SnapshotsListed`."""
+
+    timeline: int
+    """On which the commit was made."""
+    commit: int
+    round: AppliedRound | None = field(default=None, compare=False, repr=False)
+    """What has led to the commit. It may be stored instead of the state, which `RoundStored` tells."""
+
+
+@dataclass(frozen=True)
+class LoadSnapshot:
+    """Load a snapshot into the shards; answered by `StateRestored`, or by `SnapshotsListed` if it is unusable."""
+
+    timeline: int
+    commit: int
+
+
+@dataclass(frozen=True)
+class DeleteSnapshot:
+    """Delete a snapshot from the local disk; answered by `SnapshotsListed`."""
+
+    timeline: int
+    commit: int
+
+
+@dataclass(frozen=True)
+class SavePart:
+    """Write a part of the shards' state to the checkpoint store while training continues; answered by `PartSaved`."""
+
+    timeline: int
+    commit: int
+    part: int
+    parts: int
+    ends_early: bool = False
+    """Whether the run stops at this commit, before `train.steps`."""
+    moments: bool = True
+    """Whether it has those of the inner optimizer."""
+
+
+@dataclass(frozen=True)
+class FinalizeStage:
+    """Check all parts of this stage in the store, and complete the stage; answered by `StageFinalized`."""
+
+    timeline: int
+    commit: int
+    receipts: tuple[bytes, ...]
+    ends_early: bool = False
+    moments: bool = True
+    """Both as in the `SavePart` of each part."""
+
+
+@dataclass(frozen=True)
+class CommitCheckpoint:
+    """Write the manifest, as all stages are in the store; answered by `CheckpointCommitted`."""
+
+    timeline: int
+    commit: int
+    receipts: tuple[bytes, ...]
+
+
+@dataclass(frozen=True)
+class ListCheckpoints:
+    """List the checkpoints in the run's store; answered by `CheckpointsListed`."""
+
+
+@dataclass(frozen=True)
+class FetchCheckpoint:
+    """Load this stage from a checkpoint; answered by `StateRestored`, `CheckpointUnusable` or `KeysNotGiven`."""
+
+    timeline: int
+    commit: int
+    first: bool
+    """Whether the run begins with this checkpoint, which may be in another store."""
+    manifest: str = ""
+    """In a sealed run, the hash that the manifest must have. The participant adds it, and `keys`, for its shards."""
+    keys: tuple[bytes, ...] = field(default=(), repr=False)
+    url: str = field(default="", repr=False)
+    """Where the participant has found the checkpoint, if not in the store that its settings name."""
+
+
+@dataclass(frozen=True)
+class RestartShards:
+    """Replace shards that do not answer; answered by `ShardsLost` and `ShardsReady`."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class ServeStage:
+    """Serve another stage: end the shards, if any, and build those of the stage; answered by `ShardsReady`."""
+
+    stage: int
+
+
+@dataclass(frozen=True)
+class GiveWay:
+    """Handle other events first, because this participant still has much to compute; answered by `Resumed`."""
+
+
+@dataclass(frozen=True)
+class Offload:
+    """Call a function beside the control thread, in parallel with others; answered by `OffloadDone`.
+
+    It is arithmetic on one chunk, which releases the interpreter's lock. It decides nothing.
+    """
+
+    number: int
+    work: Callable[[], object]
+
+
+@dataclass(frozen=True)
+class Departed:
+    """This participant has left the view, and no other one needs it any more."""
+
+    reason: str
+    returns: bool = False
+    """It has only gone away, and keeps its votes and its stage for its next process."""
+
+
+@dataclass(frozen=True)
+class ApplyUpdate:
+    """Update the parameters with a decided average; answered by `Applied`."""
+
+    step: int
+    average: Float32 | KeptGradient
+    clip_factor: float
+    length: int = 1
+    """Steps of the round that begins with `step`."""
+    codec_learns: bool = True
+    """See `Decision`."""
+
+
+@dataclass(frozen=True)
+class HashParameters:
+    """Hash the parameters while training continues; answered by `ParametersHashed`."""
+
+    number: int
+    """Differs from that of all other requests of this participant."""
+
+
+@dataclass(frozen=True)
+class Committed:
+    """A step is committed."""
+
+    record: CommitRecord
+    omitted_details: bytes = b""
+    """If the record names no participant but this one: see `Decision`, and `DetailsWanted`."""
+
+
+@dataclass(frozen=True)
+class DetailsFetched:
+    """Answers `DetailsWanted` for one commit."""
+
+    slot: int
+    details: Details | None
+    """None if no voter has provided them."""
+
+
+@dataclass(frozen=True)
+class DecisionTaken:
+    """A decision is known here, with the signatures that prove it."""
+
+    proven: ProvenDecision
+
+
+@dataclass(frozen=True)
+class RecordHoldings:
+    """Leave in the checkpoint store which layers each key and group has held. Nothing answers it."""
+
+    holdings: tuple[Holding, ...]
+
+
+@dataclass(frozen=True)
+class Notify:
+    """Something that a user should know."""
+
+    event: RunEvent
+
+
+@dataclass(frozen=True)
+class SuspectPeer:
+    """A peer keeps this participant waiting. The mesh should probe it; this alone declares no one dead."""
+
+    peer: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class PeerAbsent:
+    """A voter has been unreachable for long. If the mesh does not know it, `PeerLost` answers that it is gone."""
+
+    peer: str
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Failed:
+    """The run cannot continue. All participants have been told."""
+
+    reason: str
+    stopped: bool = False
+    """Whether a user ended it on purpose."""
+    damaged_checkpoint: tuple[int, int] | None = None
+    """Timeline and commit of the checkpoint that the run cannot begin with because it is damaged."""
+
+
+@dataclass(frozen=True)
+class Finished:
+    """The closing step is decided: the run is complete."""
+
+
+ShardOperation = (
+    Discard
+    | InnerStep
+    | Recompute
+    | Cheat
+    | Steer
+    | ExportGradient
+    | ApplyUpdate
+    | HashParameters
+    | ExportState
+    | LoadState
+    | SaveSnapshot
+    | LoadSnapshot
+    | SavePart
+    | FinalizeStage
+    | FetchCheckpoint
+)
+"""What `actors.shards.shard` carries out."""
+
+WeightsOperation = OpenWeights | StoreWeights | KeepWeights | DropWeights
+"""What `actors.shards.stage_weights` carries out."""
+
+Effect = (
+    Send
+    | Compute
+    | SaveAcceptorState
+    | DeleteSnapshot
+    | CommitCheckpoint
+    | ListCheckpoints
+    | RecordHoldings
+    | RestartShards
+    | ServeStage
+    | Departed
+    | Committed
+    | DecisionTaken
+    | DetailsFetched
+    | Notify
+    | SuspectPeer
+    | PeerAbsent
+    | StoreChunk
+    | ReadTokens
+    | GiveWay
+    | Offload
+    | Failed
+    | Finished
+    | ShardOperation
+    | WeightsOperation
+)

@@ -1,0 +1,454 @@
+"""Events: what the step protocol reacts to. Its answers are in `effects`."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
+from actors.steps.shared.shard_jobs import ChunkSource, Job, NotFinite, Tensors, TokensOf
+from sharding.plan.pairs import NO_TALLY, PairTally
+
+
+@dataclass(frozen=True)
+class ShardsReady:
+    """This participant's shards are built."""
+
+    parameter_hash: str
+    parameters: int
+    data_ok: bool
+    gradient_length: int = 0
+    """Elements of the flat gradient."""
+    state_length: int = 0
+    """Elements of the flat state: parameters and optimizer."""
+    initial: bool = True
+    """Whether they have the values of commit 0. Those of a pretrained model are only read where they are needed."""
+    fetched_weights: str = ""
+    """Digest of their frozen weights, if those are from replicas."""
+    devices: str = ""
+    """What they compute on, for people."""
+    reads_tokens: bool = False
+    """Whether a microbatch needs a `ReadTokens` before it is sent."""
+
+
+@dataclass(frozen=True)
+class TokensRead:
+    """A microbatch can be sent without waiting."""
+
+    tokens: TokensOf
+
+
+@dataclass(frozen=True)
+class TokensUnreadable:
+    """The corpus's store fails. No `ReadTokens` so far needs to be answered."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class TokensReadable:
+    """It works again."""
+
+
+@dataclass(frozen=True)
+class WeightsMissing:
+    """The shards cannot be built until their frozen weights are fetched from replicas."""
+
+    stage: int
+    elements: tuple[int, ...]
+    """The number of elements of each tensor."""
+    reason: str
+    """Why their source does not give them."""
+
+
+@dataclass(frozen=True)
+class WeightsOpened:
+    """Other replicas can fetch the frozen weights of this stage; without `chunks`, they cannot be read."""
+
+    types: tuple[str, ...] = ()
+    chunks: ChunkSource | None = None
+
+
+@dataclass(frozen=True)
+class WeightsStored:
+    """A fetched chunk of frozen weights is on the local disk."""
+
+    digest: str
+    chunk: int
+
+
+@dataclass(frozen=True)
+class ShardsLost:
+    """This participant's shards and all that they held are gone; others are being built."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class Received:
+    """A message from another participant, authenticated and checked against its schema."""
+
+    peer: str
+    message: object
+    tensors: Tensors = ()
+
+
+@dataclass(frozen=True)
+class Computed:
+    """The shards have computed a job."""
+
+    job: Job
+    tensors: Tensors
+    loss: float
+    seconds: float
+    """How long the shards were busy with it, pacing included."""
+    upload_seconds: float = 0.0
+    """How long the uplink was busy with activations and their gradients since the job before."""
+    download_seconds: float = 0.0
+    """The same for the downlink."""
+    size: float = -1.0
+    """Root mean square of the activation or gradient that the job has got; negative if it was not measured."""
+    turn: float = -1.0
+    """1 less the cosine between that activation's mean over its tokens and those before it; negative likewise."""
+    tally: PairTally = NO_TALLY
+    """The margins of the microbatch, on the last stage of a preference-tuning run."""
+    not_finite: NotFinite | None = None
+    """Where a value was not finite, if any. Tensors and loss must not be used then."""
+    attention_logit: float = 0.0
+    """The largest attention logit of the job's pass; 0 if it was not measured."""
+
+
+@dataclass(frozen=True)
+class Recomputed:
+    """Random projections of a pass that was computed again: arrays [2, PROJECTIONS], for activation and gradient."""
+
+    number: int
+    """The number of the request that this answers."""
+    claimed: Any
+    """The projections of what the other replica has sent."""
+    own: Any
+
+
+@dataclass(frozen=True)
+class GradientExported:
+    """The gradient that the shards have accumulated in the step, shape [N]."""
+
+    step: int
+    number: int
+    """The number of the request that this answers."""
+    values: Float32 | KeptGradient
+    counted: frozenset[int]
+    """Microbatches whose gradient is in it, as the shards know them."""
+    squares: float = 0.0
+    """Sum of the squares of the values, in a run that checks work. In any run, it is finite only if they all are."""
+    rounded: Chunk | None = None
+    """The bytes that `ExportGradient.rounding` describes, if a card has rounded the values."""
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether all values are finite."""
+        return math.isfinite(self.values.sum_of_squares if isinstance(self.values, KeptGradient) else self.squares)
+
+
+@dataclass(frozen=True)
+class RoundStored:
+    """The average that has led to a commit can be read from the disk."""
+
+    commit: int
+    average: ChunkSource
+
+
+@dataclass(frozen=True)
+class StateExported:
+    """Other replicas can fetch the state of this participant's stage."""
+
+    commit: int
+    state: ChunkSource
+
+
+@dataclass(frozen=True)
+class StateNotExported:
+    """The state could not be written to the local disk, so others cannot fetch it here."""
+
+    commit: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class ChunkStored:
+    """A fetched chunk of a state was compared with its hash, and is on the local disk if that was right."""
+
+    commit: int
+    chunk: int
+    digest: bytes
+    """The hash that it should have."""
+    intact: bool
+    peer: str
+    """The replica that sent it."""
+
+
+@dataclass(frozen=True)
+class StateLoaded:
+    """A fetched state is in the shards."""
+
+    commit: int
+    parameter_hash: str
+
+
+@dataclass(frozen=True)
+class StateNotLoaded:
+    """A fetched state could not be read from the local disk. The shards may hold a part of it."""
+
+    commit: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class Applied:
+    """The update is in the shards."""
+
+    step: int
+    parameter_hash: str
+    """The hash of the parameters; empty if it would delay the next step; see `HashParameters`."""
+
+
+@dataclass(frozen=True)
+class ParametersHashed:
+    """The hash of the parameters that the shards held when it was requested."""
+
+    number: int
+    """The number of the request that this answers."""
+    parameter_hash: str
+
+
+@dataclass(frozen=True)
+class SnapshotsListed:
+    """These snapshots of this stage are on the local disk."""
+
+    snapshots: frozenset[tuple[int, int]]
+    """(Timeline, commit)."""
+
+
+@dataclass(frozen=True)
+class StateRestored:
+    """A state from the local disk or the checkpoint store is in the shards."""
+
+    commit: int
+    parameter_hash: str
+
+
+@dataclass(frozen=True)
+class CheckpointUnusable:
+    """A checkpoint cannot be loaded."""
+
+    timeline: int
+    commit: int
+    reason: str
+    damaged: bool = True
+    """Whether the checkpoint is damaged. False: the store failed, so the checkpoint itself may be whole."""
+
+
+@dataclass(frozen=True)
+class KeysNotGiven:
+    """Trustees have not given the keys of a checkpoint in time, or they are not needed any more."""
+
+
+@dataclass(frozen=True)
+class CheckpointsListed:
+    """The checkpoints in the run's store."""
+
+    found: tuple[tuple[int, int], ...]
+    """(Timeline, commit) of the complete ones."""
+    manifests: tuple[tuple[int, int, bytes], ...] = ()
+    """The sealed checkpoints, each with the hash of its manifest."""
+
+
+@dataclass(frozen=True)
+class PartSaved:
+    """A part of a checkpoint is in the store."""
+
+    timeline: int
+    commit: int
+    part: int
+    receipt: bytes
+
+
+@dataclass(frozen=True)
+class StageFinalized:
+    """All of this stage is in the store."""
+
+    timeline: int
+    commit: int
+    receipt: bytes
+
+
+@dataclass(frozen=True)
+class CheckpointCommitted:
+    """The manifest is in the store, so the checkpoint exists."""
+
+    timeline: int
+    commit: int
+    manifest: bytes = b""
+    """The hash of the manifest, if the checkpoint is sealed."""
+
+
+@dataclass(frozen=True)
+class SaveFailed:
+    """A part of a checkpoint cannot be written."""
+
+    timeline: int
+    commit: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class Resumed:
+    """Other events were handled: a part that gave way continues."""
+
+
+@dataclass(frozen=True)
+class OffloadDone:
+    """The function of the `Offload` with this number has returned a result, or raised an error."""
+
+    number: int
+    result: Any = None
+    error: Exception | None = None
+
+
+@dataclass(frozen=True)
+class DetailsWanted:
+    """The report needs the details of these commits. Repeated until `DetailsFetched` has answered for each."""
+
+    commits: tuple[tuple[int, bytes], ...]
+    """Slot and `Decision.omitted_details`."""
+
+
+@dataclass(frozen=True)
+class PeerUp:
+    """A participant can be reached: there is a link to it, and the mesh does not hold it dead."""
+
+    peer: str
+    name: str = ""
+    """The participant's name, for messages; empty if it is not known."""
+    ticket: str = ""
+    """The ticket with which it has joined, by its certificate; empty if the run's owner has invited it directly."""
+    presumed: bool = False
+    """The link has not formed yet, and does with the first message. This event is then repeated."""
+    capacity: int = 0
+    """The `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any."""
+    group: str = ""
+    """The site or delegate in its certificate; empty for none."""
+
+
+@dataclass(frozen=True)
+class PeerLost:
+    """A participant cannot be reached."""
+
+    peer: str
+    reason: str
+    gone: bool = False
+    """The mesh holds it dead, or it left: it should lose its vote."""
+    said_goodbye: bool = False
+    """Whether the peer has left the mesh. The decision that lets it leave may arrive later."""
+
+
+@dataclass(frozen=True)
+class MachinesExpelled:
+    """A club has removed these machines so far. The mesh of its hosted run never lets them back."""
+
+    machines: frozenset[str]
+    """Their peer ids and names."""
+
+
+@dataclass(frozen=True)
+class LocalFailure:
+    """This participant has failed for good."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class StopRequested:
+    """The run ends at once, for all participants."""
+
+    reason: str
+    failed: bool = False
+    """No user wants that: the driver cannot go on."""
+
+
+@dataclass(frozen=True)
+class SaveAndStop:
+    """A user ends the run, after a checkpoint of its last commit."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class LeaveRequested:
+    """A user, or the machine, wants this participant to leave as soon as nothing is lost by it."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class Interrupted:
+    """This participant is about to be killed, and is expected back."""
+
+
+@dataclass(frozen=True)
+class Tick:
+    """Time has passed."""
+
+    stalled_s: float = 0.0
+    """This process was stopped for this long, or its machine slept: peers are not to blame for the silence."""
+
+
+ShardAnswer = (
+    GradientExported
+    | Recomputed
+    | Applied
+    | ParametersHashed
+    | RoundStored
+    | StateExported
+    | StateNotExported
+    | StateLoaded
+    | StateNotLoaded
+    | StateRestored
+    | PartSaved
+    | StageFinalized
+    | SaveFailed
+    | CheckpointUnusable
+)
+"""Answers to `effects.ShardOperation`."""
+
+Event = (
+    ShardsReady
+    | ShardsLost
+    | Received
+    | Computed
+    | ChunkStored
+    | TokensRead
+    | TokensUnreadable
+    | TokensReadable
+    | WeightsMissing
+    | WeightsOpened
+    | WeightsStored
+    | Resumed
+    | OffloadDone
+    | SnapshotsListed
+    | CheckpointsListed
+    | KeysNotGiven
+    | CheckpointCommitted
+    | DetailsWanted
+    | PeerUp
+    | PeerLost
+    | MachinesExpelled
+    | LocalFailure
+    | StopRequested
+    | SaveAndStop
+    | LeaveRequested
+    | Interrupted
+    | Tick
+    | ShardAnswer
+)

@@ -1,0 +1,239 @@
+"""The decisions that the protocol's core leaves to extensions.
+
+Each class says what a small run among trusted machines does. An extension puts a subclass into `StepContext`, and keeps
+its state there. The core calls the methods without knowing which class answers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Protocol
+
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.evidence import Evidence, Pardon
+from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.consensus.planned_route import PlannedRoute
+from actors.steps.shared.effects import Effect, Send
+from actors.steps.shared.faults import Fault
+from actors.steps.shared.route_choice import RouteChoice, Unreachable
+
+
+class ValidationPolicy:
+    """When the loss of a validation microbatch counts: at once."""
+
+    def add(self, index: int, route: PlannedRoute, loss: float) -> float | None:
+        """Take a result. Return the loss that counts; None if the microbatch needs another route."""
+        return loss
+
+    def missed(self, route: PlannedRoute) -> None:
+        """A microbatch has not come back in time."""
+
+    def wanted(self, index: int) -> Route:
+        """Return the replica of each stage that should compute a microbatch next; nothing if any may."""
+        return ()
+
+
+class LinkPolicy:
+    """Which reports of broken links the leader of one slot believes: all of them."""
+
+    def __init__(self) -> None:
+        self.giving_way: dict[str, str] = {}
+        """Member that sits the round out because only it reports a broken link -> the member at the other end."""
+
+    def reported(self, peer: str, unreachable: Collection[str]) -> None:
+        """A member's report has arrived."""
+
+    def awaits(self, peer: str) -> bool:
+        """Whether a member was asked for its report."""
+        return False
+
+    def causes_of(self, peer: str) -> list[str]:
+        """Return the members that have caused a member's newest report."""
+        return [peer]
+
+    def take_questions(self) -> list[str]:
+        """Return the members whose reports the leader has to ask for now."""
+        return []
+
+    def judge(
+        self, stages: Sequence[Collection[str]], unreachable: Unreachable, corpus: Collection[str], *, strict: bool
+    ) -> Unreachable:
+        """Set `giving_way`, and return the reports that count. See `disconnected` for the arguments."""
+        return unreachable
+
+
+class TrustPolicy:
+    """How far members are believed and waited for: entirely. `open_run/` overrides it for strangers."""
+
+    waits_for_silent_leader = True
+    """Whether a new leader still awaits the report of the one that it has replaced, whose work the round may need."""
+    averages_outlast_orders = False
+    """Whether a member's report that it is ready can still lead to a commit after a later order."""
+    weighs_site_links = False
+    """Whether the link that a site's members share is measured, and considered when one of them changes its stage."""
+
+    # What members say about each other
+
+    def is_heard(self, peer: str) -> bool:
+        """Whether a member's word is considered at all."""
+        return True
+
+    def is_corroborated(self, witnesses: Collection[str]) -> bool:
+        """Whether the word of these witnesses, of which there is at least one, suffices to route around a member."""
+        return True
+
+    def hear(self, witness: str, subject: str, fault: Fault, *, has_cost: bool = True) -> bool:
+        """Take a statement that `subject` has had a fault, and return whether it counts.
+
+        `has_cost` says whether the run loses time or work even if the statement does not count.
+        """
+        return True
+
+    def enter_fault(self, peer: str, fault: Fault, detail: str = "") -> None:
+        """A member has cost the run time or work. `detail` is a clause such as "it has broken off an average"."""
+
+    def link_policy(self) -> LinkPolicy:
+        """Return what judges the reports of broken links in one slot."""
+        return LinkPolicy()
+
+    # What members say about their speed
+
+    def believed_speeds(self, claims: Mapping[str, float]) -> dict[str, float]:
+        """Return the tokens/s on which plans may count, from those that members report."""
+        return dict(claims)
+
+    def speed_told(self, peer: str, tokens_per_s: float) -> None:
+        """A member has reported another speed within a round."""
+
+    def microbatch_returned(self, replicas: Route, released_at: float) -> None:
+        """A training microbatch has come back on this route."""
+
+    # What members say about their results
+
+    @property
+    def wants_own_losses(self) -> bool:
+        """Whether the last stage tells the leader its losses, because the members on the way could change them."""
+        return False
+
+    def loss_sums(self, order: StartAveraging, counted: Mapping[int, float]) -> tuple[float, ...]:
+        """Return `ReadyToCommit.loss_sums`. `counted` has the loss of each of this replica's microbatches."""
+        return ()
+
+    def validation_policy(self, origins: Sequence[str], stages: Sequence[Sequence[str]]) -> ValidationPolicy:
+        """Return what judges a validation whose tokens `origins` can read, and that these workers can compute."""
+        return ValidationPolicy()
+
+    def announced_losses(self, reports: Mapping[str, MemberReport], step: int) -> tuple[float, ...]:
+        """Return the validation losses of a step that an earlier leader has announced, by the members' reports."""
+        announced = (report.routes.validated for report in reports.values() if report.commit == step)
+        return tuple(next(filter(None, announced), ()))
+
+    def believed_plans(self, reports: Mapping[str, MemberReport]) -> Mapping[str, MemberReport]:
+        """Return the reports from which a new leader may continue the plan of an earlier one."""
+        return reports
+
+    def believed_report(self, peer: str, report: ReadyToCommit) -> ReadyToCommit:
+        """Return a member's report that it is ready, as the leader takes it on arrival."""
+        return report
+
+    # What a commit records
+
+    def recorded_losses(
+        self, order: StartAveraging, reports: Mapping[str, ReadyToCommit], told: Sequence[float]
+    ) -> Sequence[float]:
+        """Return the losses for a commit's record, from those that the origins have `told`."""
+        return told
+
+    def recorded_reports(self, order: StartAveraging, reports: Mapping[str, ReadyToCommit]) -> dict[str, ReadyToCommit]:
+        """Return the reports whose figures a commit's record gets."""
+        return dict(reports)
+
+    def with_faults(self, record: CommitRecord) -> CommitRecord:
+        """Return a commit's record with the faults that later leaders should know."""
+        return record
+
+
+class CheckFindings:
+    """What checks of work have found, and no decision has settled yet: nothing. `checks/` overrides it."""
+
+    @property
+    def evidence(self) -> Mapping[str, Evidence]:
+        """Participant -> the proof that its work is wrong."""
+        return {}
+
+    @property
+    def disputes(self) -> Mapping[str, tuple[int, tuple[str, ...]]]:
+        """Member -> a step in which other replicas have disagreed with it, and those replicas."""
+        return {}
+
+    @property
+    def pardon(self) -> Pardon | None:
+        """The owner's pardon of a convicted member."""
+        return None
+
+
+class ReduceTree(Protocol):
+    """Through which replicas each chunk of an all-reduce reaches its owner. Replicas are named by their places."""
+
+    @property
+    def sides(self) -> tuple[int, ...]:
+        """For each level, the number of replicas whose values are added together."""
+
+    @property
+    def rows(self) -> int:
+        """The number of sums on the first level."""
+
+    def owner(self, chunk: int) -> int:
+        """Return who makes the final sum of a chunk."""
+
+    def parent(self, place: int, chunk: int) -> tuple[int, int] | None:
+        """Return the level on which a replica passes a chunk on, and to whom; None for the owner."""
+
+    def children(self, place: int, chunk: int) -> dict[int, int]:
+        """Return those that pass a chunk on to a replica -> on which level."""
+
+
+class MeshPolicy:
+    """Which links members use: one between each two. `large_mesh/` overrides it for runs with too many members."""
+
+    def __init__(self) -> None:
+        self.intercept: Callable[[Send], Iterable[Effect]] = lambda send: (send,)
+        """For fault injection: returns what takes the place of a message that `wrap` is about to hide."""
+
+    @property
+    def is_large(self) -> bool:
+        """Whether links are scarce, so that nothing may be sent from all to all. Only then is `EVERYONE` an address."""
+        return False
+
+    def is_linked(self, peer: str) -> bool:
+        """Whether a message to a peer needs no link of its own that would otherwise not be made."""
+        return True
+
+    def link_formed(self, peer: str) -> None:
+        """A link that is made on demand has formed."""
+
+    def received(self, peer: str, message: object) -> None:
+        """A message has come over the link to a peer."""
+
+    def wrap(self, effects: list[Effect]) -> list[Effect]:
+        """Return the effects of an event as they are carried out."""
+        return effects
+
+    def next_unwrapped(self) -> tuple[str, object] | None:
+        """Return the next message that another member has passed on, with its author; None if there is none."""
+        return None
+
+    @property
+    def route_choice(self) -> Callable[..., RouteChoice]:
+        """Makes what chooses the routes of one plan, from the arguments of `RouteChoice`."""
+        return RouteChoice
+
+    def tree_weights(self, rates: Sequence[float]) -> tuple[int, ...] | None:
+        """Return the weights of replicas with these uplinks if they average through a tree; None if they do not."""
+        return None
+
+    def seated(self, group: Sequence[str], weights: tuple[int, ...]) -> tuple[tuple[str, ...], ReduceTree | None]:
+        """Return the replicas of an average in the order of their places, and their tree if they need one."""
+        return tuple(group), None

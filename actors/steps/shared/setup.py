@@ -1,0 +1,313 @@
+"""What the step protocol needs of the run config."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Annotated
+
+from annotated_types import Interval
+
+from actors.steps.consensus.committed_view import COMMITTEE_SIZE
+from actors.steps.consensus.decision import FEW
+from actors.steps.consensus.membership_messages import ChangeOrder
+from actors.steps.shared.arrays import CHUNK, SMALLEST, SMALLEST_OFFLOADED
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.holdings import Holding
+from checkpoint.states.snapshot_folder import MAX_ROUNDS
+from sharding.codecs.gradient_layout import GradientLayout
+from sharding.config import LayoutConfig
+from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.layer_shares import LayerShares
+from sharding.plan.rounds import Rounds
+from sharding.plan.steering import Change, Steering
+from sharding.sections import Alias, Sections, accepts_aliases
+from sharding.train_config import LostStagePolicy, ScheduleName, TrainConfig
+
+
+@dataclass(frozen=True)
+class ConsensusConfig:
+    """How the participants agree on decisions."""
+
+    liars: Annotated[int, Interval(ge=0, le=1000)] = 0
+    """Voters that may lie without breaking the agreement: 0 among friends, 1 if strangers vote. Decisions then need
+    another round trip, and more than three voters for each liar."""
+    check_share: Annotated[float, Interval(ge=0, le=1)] = 0.02
+    """The fraction of a member's passes that another replica computes again. Of three or more replicas, a wrong one is
+    removed. Two that keep disagreeing end a closed run."""
+
+
+UNCHECKED = ConsensusConfig(check_share=0.0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepSections(Sections):
+    """The sections that the step protocol can read."""
+
+    consensus: ConsensusConfig = UNCHECKED
+    """A run always passes its own. A simulation asks for the checks that it studies."""
+    checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
+
+    @cached_property
+    def has_flowing_rounds(self) -> bool:
+        """Whether `averaging.flowing` applies."""
+        return self.averaging.flowing and self.averaging.has_local_steps and self.may_flow
+
+    @property
+    def may_flow(self) -> bool:
+        """Whether rounds can flow. That rests on the leader's word, and on losses that founders compute."""
+        has_founders_losses = self.layout.stages - 1 in self.layout.reserved
+        return has_founders_losses and not self.consensus.liars and not self.train.has_pairs
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the members trust each other's word: the run is not open, and no voter is expected to lie."""
+        return not (self.layout.reserved_stages or self.consensus.liars)
+
+    @property
+    def spares_disks(self) -> bool:
+        """Whether states are provided from memory, and stored as rounds. Both need a state that lasts for a round."""
+        return self.layout.has_holders and self.averaging.has_local_steps
+
+
+@accepts_aliases(
+    "stages steps num_microbatches tokens_per_microbatch max_in_flight validate_every validation_microbatches "
+    "max_grad_norm learning_rate config_hash min_timeout_s schedule shares max_share stage_bytes rebalance "
+    "smallest_chunk snapshot_interval checkpoint_interval liars run_id trusted_decision first_commit first_timeline "
+    "resumed_timeline on_stage_lost heartbeat_s codec_steps calibration_lengths averaging"
+)
+@dataclass(frozen=True, kw_only=True)
+class StepSetup(StepSections):
+    """The sections, and what follows from them. Without sections, no snapshots are written and no share is limited."""
+
+    train: TrainConfig = field(default_factory=lambda: TrainConfig(local_snapshot_interval=0))
+    layout: LayoutConfig = field(default_factory=lambda: LayoutConfig(max_model_share=1.0))
+    steps: int
+    """`train.steps`, and those that calibrate the codec."""
+    tokens_per_microbatch: int
+    max_in_flight: int
+    """Microbatches that one origin keeps in flight."""
+    learning_rate: Callable[[int], float]
+    """Step -> learning rate, for the record."""
+    config_hash: str
+    """Hash of the settings that all participants must share."""
+    min_timeout_s: float
+    """Shortest timeout in seconds."""
+    shares: tuple[float, ...] = ()
+    """Share of the model's parameters in each stage; empty: equal shares."""
+    stage_bytes: tuple[int, ...] = ()
+    """Memory that each stage takes in bytes; empty: not known."""
+    smallest_chunk: int = SMALLEST
+    """Smallest chunk of a transferred state, in elements."""
+    smallest_offloaded: int = SMALLEST_OFFLOADED
+    """See `SMALLEST_OFFLOADED`. Simulations lower it, so that small worlds average as large stages do."""
+    chunk_scale: int = 0
+    """In a simulation of a large model: each element of an average is a chunk, and stands for this many real ones."""
+    watches_joiners: bool = True
+    """Whether a new member gets more checks at first. A simulation may skip that, to reach a settled run sooner."""
+    checkpoint_interval: int = 0
+    """Commits between two checkpoints; 0: none are written."""
+    run_id: str = ""
+    """Votes are valid for this run only."""
+    trusted_decision: str = ""
+    """`Decision.reference` of a change of view from which a newcomer checks later decisions; empty for none."""
+    admits: Callable[[str, int], bool] = field(default=lambda peer, stage: True, compare=False)
+    """Whether a club's trustees let a peer have the trained weights of a stage. No decision can overrule it."""
+    is_agreed: Callable[[ChangeOrder], bool] = field(default=lambda order: False, compare=False, kw_only=True)
+    """Whether this member's own copy of its club's log has a change of settings."""
+    first_commit: int = 0
+    """The commit that the run begins with."""
+    first_timeline: int = 0
+    """Timeline that the run begins with, above those of earlier runs in its checkpoint store."""
+    resumed_timeline: int = -1
+    """Timeline of the checkpoint that the run begins with; -1 without one."""
+    heartbeat_s: float = 2.0
+    """Seconds between two heartbeats of the leader. Lost messages are repeated at about this interval."""
+    few: int = FEW
+    """See `FEW`. Simulations lower it, so that small worlds send decisions as large runs do."""
+    codec_steps: CodecSteps = field(default_factory=CodecSteps)
+    """The steps among `steps` that calibrate the codec, or check it."""
+    calibration_lengths: tuple[int, ...] = ()
+    """Elements that each stage averages in a step that calibrates."""
+    gradient_layouts: tuple[GradientLayout, ...] = ()
+    """The layout of the vector that each stage averages in other steps; empty: single tensors."""
+    committee_size: int = COMMITTEE_SIZE
+    """Voters of a run with more members; see `committee.py`."""
+    max_links: int = 64
+    """Links that a participant needs at most, however many members the run has."""
+    averaging_links: int = 0
+    """Replicas with which one exchanges slices at most; 0: a share of `max_links`, if there are more members."""
+    layer_shares: LayerShares | None = None
+    """Each layer's share of the model, and the limit for one key or group. None: each stage is one layer."""
+    held_before: tuple[Holding, ...] = ()
+    """What this site knows to have been held in the runs that this one resumes."""
+    group: str = ""
+    """The site or delegate in this participant's certificate; empty for none."""
+    ticket: str = ""
+    """The ticket with which this participant has come; empty for none."""
+    hosted: bool = False
+    """See `MeshConfig.hosted`. The protocol asks for the properties that follow from it."""
+    sites_return: bool = field(default=False, kw_only=True)
+    """See `Site.is_awaited`. Members need not agree on it: it only decides what each saves, and waits for."""
+    hands_over: bool = field(default=False, kw_only=True)
+    """See `MeshConfig.hands_over`."""
+    awaits_disks: bool = field(default=False, kw_only=True)
+    """See `MeshConfig.labs`. Members need not agree on it: it only decides what a leader proposes."""
+    trains: bool = True
+    """Whether the run trains. False in a run that only answers requests: its leaders decide changes of view, and plan
+    no step."""
+    wished_stage: int = -1
+    """The stage that this participant asks for if it has none."""
+    plain_work_bytes: int = 16 << 10
+    """A message packs a round's microbatches if they would take more. With `few` at 0, all do."""
+    part_bytes: int = 0
+    """The size of a replica's part of an average, in the largest open stage; 0: not known."""
+    part_host_s: float = 0.0
+    """About how long a processor works on that average, however fast the links are."""
+    large_stages: frozenset[int] = frozenset()
+    """Those in which holders could not stand in for cards in any useful time."""
+    steering: Steering | None = field(default=None, compare=False)
+    """The settings of all steps, of which the sections have the newest. None: the run cannot be steered."""
+
+    stages = Alias[int]("layout.stages")
+    max_share = Alias[float]("layout.max_model_share")
+    rebalance = Alias[bool]("layout.rebalance")
+    num_microbatches = Alias[int]("train.num_microbatches")
+    validate_every = Alias[int]("train.validate_every")
+    validation_microbatches = Alias[int]("train.validation_microbatches")
+    schedule = Alias[ScheduleName]("train.schedule")
+    snapshot_interval = Alias[int]("train.local_snapshot_interval")
+    on_stage_lost = Alias[LostStagePolicy]("train.on_stage_lost")
+    max_grad_norm = Alias[float]("optimizer.max_grad_norm")
+    liars = Alias[int]("consensus.liars")
+
+    def steered(self, changes: tuple[Change, ...]) -> StepSetup:
+        """Return the setup of the steps after these changes, and after those of the runs that this one resumes."""
+        if self.steering is None or not self.trains or not (steering := self.steering.after(changes)):
+            return self
+        return replace(
+            self,
+            **vars(steering.newest),
+            checkpoint=replace(self.checkpoint, interval=steering.checkpoint_interval(self.checkpoint.interval)),
+            checkpoint_interval=self.checkpoint_interval and steering.checkpoint_interval(self.checkpoint_interval),
+            steering=steering,
+            steps=steering.total_steps,
+            learning_rate=lambda step: 0.0 if self.codec_steps.prepares(step) else steering.learning_rate(step),
+        )
+
+    @property
+    def longest_round(self) -> int:
+        """The largest interval that the run has had."""
+        return self.steering.longest_round if self.steering else self.averaging.interval
+
+    @property
+    def values_per_element(self) -> int:
+        """The values for which an element of an average stands: 1, except in a simulation with `chunk_scale`."""
+        return CHUNK * self.chunk_scale or 1
+
+    @property
+    def grace_s(self) -> float:
+        """The least time by which a contributor may be behind the others when a flowing round ends."""
+        return self.min_timeout_s / 4
+
+    @property
+    def members_return(self) -> bool:
+        """Whether members switch off for hours, and come back with their stages, votes and disks."""
+        return self.hosted
+
+    @property
+    def awaits_stages(self) -> bool:
+        """Whether a lost stage probably comes back with its newest commit. Holders have rules of their own."""
+        return self.members_return or (self.sites_return and not self.layout.has_holders)
+
+    @property
+    def host_may_stop(self) -> bool:
+        """Whether the word of a member without a ticket stops the run, also while that member has no vote."""
+        return self.hosted
+
+    @property
+    def orders_checkpoints(self) -> bool:
+        """Whether the leader may order a checkpoint anew, since its parts may have gone with their writer's disk."""
+        return self.hosted or self.checkpoint.is_on_nodes
+
+    @property
+    def rounds(self) -> Rounds:
+        """How the steps are divided into rounds of local steps."""
+        return Rounds(self.averaging, self.steps, self.codec_steps)
+
+    @property
+    def most_microbatches(self) -> int:
+        """Training microbatches of a round at most."""
+        return self.num_microbatches * self.averaging.interval
+
+    @property
+    def most_validations(self) -> int:
+        """Validation microbatches of a step at most."""
+        return self.codec_steps.most_validations(self.validation_microbatches if self.validate_every else 0)
+
+    @cached_property
+    def layers(self) -> LayerShares:
+        """The layers in which shares of the model are counted."""
+        stages = range(self.stages)
+        single = tuple(range(stage, stage + 1) for stage in stages)
+        return self.layer_shares or LayerShares(tuple(map(self.share, stages)), single, self.max_share)
+
+    @property
+    def fanout(self) -> int:
+        """Children of a forwarder in the tree of a large mesh."""
+        return max(2, self.max_links // 6)
+
+    def share(self, stage: int) -> float:
+        """Share of the model in a stage."""
+        return self.shares[stage] if self.shares else 1.0 / self.stages
+
+    @property
+    def replay_s(self) -> float:
+        """How long a founder may need to apply its stored rounds again."""
+        return MAX_ROUNDS * self.part_host_s if self.spares_disks else 0.0
+
+    def needs(self, stage: int) -> int:
+        """Bytes of memory that a stage takes; 0: not known."""
+        return self.stage_bytes[stage] if self.stage_bytes else 0
+
+
+# Where rounds of local steps (DiLoCo) meet checkpoints, validations and snapshots. Pure functions.
+#
+# Replicas have common weights only between two rounds. A checkpoint always ends a round. A validation does if it is
+# rare; a frequent one, like a snapshot, moves to the beginning of the round in which it is due.
+
+
+RARE_ROUNDS = 2
+"""Validations that are at least this many rounds apart end a round, which makes at most half as many rounds more."""
+
+
+def has_local_steps(setup: StepSetup, step: int) -> bool:
+    """Whether a round of local steps begins at a step. Steps that calibrate or close average as without them."""
+    return setup.averaging.has_local_steps and step < setup.steps and not setup.codec_steps.prepares(step)
+
+
+def planned_length(setup: StepSetup, step: int, *, saves: bool) -> int:
+    """Return the steps of the round that begins at `step`. `saves`: whether the run writes checkpoints."""
+    saved_every = setup.checkpoint_interval or setup.checkpoint.interval
+    return bounded_length(setup.rounds, step, saved_every * saves, setup.validate_every)
+
+
+def bounded_length(rounds: Rounds, step: int, saved_every: int, validate_every: int) -> int:
+    """Return the same for a run that saves and validates so often; 0 for never."""
+    longest = rounds.length(step)
+    left = [saved_every - step % saved_every] if saved_every else []
+    if validate_every >= RARE_ROUNDS * longest:
+        left.append(validate_every - rounds.codec_steps.updates_before(step) % validate_every)
+    return equal_length(min(left), longest) if left else longest
+
+
+def equal_length(steps: int, longest: int) -> int:
+    """Return the length of the first round, if `steps` are divided equally into as few rounds as possible."""
+    return math.ceil(steps / math.ceil(steps / longest))
+
+
+def is_due(every: int, first: int, length: int) -> bool:
+    """Whether one of `length` steps, beginning with `first`, is a multiple of `every`; never if that is 0."""
+    return every > 0 and -first % every < length

@@ -1,0 +1,351 @@
+"""Which participant serves which stage: the committed log of assignments, and the share of the model that each may
+hold.
+
+Every decision carries, for each peer id, all stages that it was ever assigned to, the newest last. Replicas provide
+state by this log alone; what a participant claims about its past does not count. A key and its group are each limited,
+together with what they have held in earlier runs: see `consensus/holdings.py`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from itertools import accumulate
+
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.membership_messages import StageRequest
+from actors.steps.shared.founders import is_contributor
+from actors.steps.shared.setup import StepSetup
+from actors.steps.shared.step_state import StepContext
+from checkpoint.format.holdings import Holdings
+from sharding.plan.layer_shares import LayerShares
+from sharding.plan.partition import is_within
+
+Log = dict[str, tuple[int, ...]]
+"""Peer id -> stages that it was ever assigned to, the newest last."""
+
+
+def first_assignments(members: Iterable[Voter]) -> Log:
+    """The log of the members that begin a run."""
+    return {member.peer_id: (member.stage,) for member in members}
+
+
+def allowed(setup: StepSetup, stages: Iterable[int]) -> bool:
+    """Whether one participant may have held all these stages."""
+    held = set(stages)
+    if not all(0 <= stage < setup.stages for stage in held):
+        return False
+    return setup.stages == 1 or is_within(sum(setup.share(stage) for stage in held), setup.max_share)
+
+
+def held_by(decision: Decision, peer: str) -> set[int]:
+    """Return the stages of this run that count for a peer's share: its own, and those of its group."""
+    return {*decision.assignments.get(peer, ()), *decision.stages_by_group.get(group_of(decision, peer), ())}
+
+
+def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) -> bool:
+    """Whether a key and its group may each have a stage, with all that they have held in this run and before it."""
+    model = setup.layers
+    given = dict(decision.above_share)
+    if stage in decision.reserved and peer in decision.contributors:
+        return False
+    if stage in decision.reserved and setup.checkpoint.is_sealed:  # false names give a site all other stages
+        held = _layers_held(decision, model, group_of(decision, peer))
+        lacking = model.layers(decision.reserved) - held
+        if len(decision.reserved) > 1 and lacking and lacking <= model.layers([stage]):
+            return False
+    if not allowed(setup, (*decision.assignments.get(peer, ()), stage)) or not setup.admits(peer, stage):
+        return False
+    return setup.stages == 1 or all(
+        stage in given.get(holder, ()) or model.allows(_layers_held(decision, model, holder) | model.layers([stage]))
+        for holder in {peer, group_of(decision, peer)}
+    )
+
+
+def without_stand_in(context: StepContext) -> tuple[int, ...]:
+    """Return the stages that the loss of one machine would leave without anybody who may take them over."""
+    setup = context.setup
+    view = context.view
+    return tuple(
+        stage
+        for stage in range(setup.stages)
+        if len(view.replicas(stage)) <= 1
+        and not any(
+            one.stage != stage and within_share(setup, context.decision, one.peer_id, stage) for one in view.members
+        )
+    )
+
+
+def founders_above_share(setup: StepSetup, first: Decision, founders: Log) -> tuple[tuple[str, tuple[int, ...]], ...]:
+    """Return `Decision.above_share` of a run's first decision. `founders`: the stages that the owner has given."""
+    groups = tuple((peer, group) for peer, group in first.groups if peer in founders)
+    founding = replace(first, assignments=founders, tickets={}, groups=groups)
+    model = setup.layers
+    stages = {**founders, **founding.stages_by_group}
+    above = [holder for holder in sorted(stages) if not model.allows(_layers_held(founding, model, holder))]
+    return tuple((holder, tuple(sorted(stages[holder]))) for holder in above) if setup.stages > 1 else ()
+
+
+def groups_error(setup: StepSetup, before: Decision, after: Decision) -> str:
+    """Why a decision must not be accepted, if it gives a key or group more than its share or forgets what one has held;
+    else empty."""
+    first = before.view_number == 0
+    if not first and (after.held_before, after.above_share) != (before.held_before, before.above_share):
+        return "it changes what was held when the run began"
+    old, new = ((one.assignments, one.tickets, one.groups) for one in (before, after))
+    if not first and new == old:  # as in every commit, and there may be thousands
+        return ""
+    if first and any(after.assignments.get(peer) != stages for peer, stages in before.assignments.items()):
+        return "it gives a founder another stage than the owner has"
+    if first and after.above_share != founders_above_share(setup, after, before.assignments):
+        return "it does not say which founders have more than their share"
+    for peer in after.group_by_peer.keys() | before.group_by_peer.keys():
+        if group_of(after, peer) != group_of(before, peer) and (
+            peer not in after.assignments or (peer in before.assignments and not first)
+        ):
+            return f"it changes the group of peer {peer[:12]}"
+    for peer, stages in after.assignments.items():
+        added = stages[len(before.assignments.get(peer, ())) :]
+        if not all(setup.admits(peer, stage) for stage in added):
+            return f"the trustees' approval of peer {peer[:12]} has not arrived here"
+        if not all(within_share(setup, after, peer, stage) for stage in added):
+            return f"the group of peer {peer[:12]} would have held more of the model than one participant may"
+    return ""
+
+
+def certified_group(context: StepContext, peer: str) -> str:
+    """Return the site or delegate in a peer's certificate; empty for none."""
+    return context.setup.group if peer == context.me.peer_id else context.peers.groups.get(peer, "")
+
+
+def certified_ticket(context: StepContext, peer: str) -> str:
+    """Return the ticket by which a peer's certificate was made; empty for none."""
+    return context.setup.ticket if peer == context.me.peer_id else context.peers.tickets.get(peer, "")
+
+
+def certificates_error(context: StepContext, decision: Decision) -> str:
+    """Why a decision must not be accepted, if it puts a new participant into another group than its certificate does,
+    as far as that is known here."""
+    known = context.decision
+    peers = context.peers
+    if known.view_number > 0 and len(decision.assignments) == len(known.assignments):
+        return ""
+    named = dict(decision.groups)
+    for peer in decision.assignments.keys() - (known.assignments.keys() if known.view_number > 0 else ()):
+        ticket = certified_ticket(context, peer)
+        if peer not in peers.groups and peer not in peers.reachable:
+            continue
+        if named.get(peer, "") != certified_group(context, peer):
+            return f"peer {peer[:12]} is not in the group that its certificate names"
+        if ticket and peer not in named and group_of(decision, peer) != ticket.partition("/")[0]:
+            return f"peer {peer[:12]} has come with another ticket"
+        if is_contributor(context, peer) and peer not in decision.contributors:
+            return f"it hides that peer {peer[:12]} is a contributor"
+        if ticket and peer in known.assignments and decision.tickets.get(ticket) != peer:
+            return f"it does not name the ticket of the founder {peer[:12]}"
+    return ""
+
+
+def may_hold(context: StepContext, peer: str, stage: int) -> bool:
+    """Whether a peer is assigned to a stage, and stays within its share."""
+    decision = context.decision
+    if decision.is_barred(peer) or decision.assignments.get(peer, ())[-1:] != (stage,):
+        return False
+    if decision.view_number == 0:
+        return context.setup.admits(peer, stage)
+    return within_share(context.setup, decision, peer, stage)
+
+
+def assignments_error(
+    setup: StepSetup, before: Mapping[str, tuple[int, ...]], after: Mapping[str, tuple[int, ...]]
+) -> str:
+    """Why a decision with this log must not be accepted; empty if it may be."""
+    if after == before:
+        return ""
+    for peer, held in before.items():
+        if after.get(peer, ())[: len(held)] != held:
+            return f"the assignments of peer {peer[:12]} would be forgotten"
+    for peer, held in after.items():
+        if held != before.get(peer) and not allowed(setup, held):
+            return f"peer {peer[:12]} would have held stages {sorted(set(held))}, more of the model than one may"
+    return ""
+
+
+def tickets_error(before: Mapping[str, str], after: Mapping[str, str]) -> str:
+    """Why a decision with these tickets must not be accepted; empty if it may be. A ticket is for one participant."""
+    if after == before:
+        return ""
+    reused = next((ticket for ticket, peer in before.items() if after.get(ticket) != peer), None)
+    return "" if reused is None else f"ticket {reused[:12]} would be used again"
+
+
+def stage_for(
+    context: StepContext,
+    peer: str,
+    wanted: StageRequest,
+    strength: Mapping[int, float],
+    decision: Decision | None = None,
+    *,
+    chooses: bool = True,
+) -> int | None:
+    """The stage that a newcomer should serve: the one that limits the run; None where none may be given to it.
+
+    A key that returns after a resume gets layers that it has had, unless a stage has no replica.
+
+    Args:
+        context: shared state.
+        peer: the newcomer.
+        wanted: its request.
+        strength: stage -> tokens/s of those who serve it, and of those on their way to it.
+        decision: with the groups and assignments that count; None for the newest one.
+        chooses: whether it may choose, by a wish or by having memory for only one stage.
+    """
+    setup = context.setup
+    decision = decision or context.decision
+    able = [stage for stage in range(setup.stages) if within_share(setup, decision, peer, stage)]
+    able.sort(key=lambda stage: (strength.get(stage, 0.0), stage))
+    before = decision.holdings_before.of(peer)
+    if able and strength.get(able[0], 0.0) > 0:
+        able.sort(key=lambda stage: not setup.layers.layers([stage]) <= before)
+    fitting = [stage for stage in able if not wanted.memory or setup.needs(stage) <= wanted.memory]
+    if chooses and wanted.preferred_stage in fitting:
+        return wanted.preferred_stage
+    if not fitting or (not chooses and len(fitting) == 1 and fitting != able[:1]):
+        return None
+    return fitting[0]
+
+
+def strengths(context: StepContext, leaving: Iterable[str] = ()) -> dict[int, float]:
+    """Stage -> tokens/s of its voters, and of participants that are assigned to it and do not vote yet."""
+    found = dict.fromkeys(range(context.setup.stages), 0.0)
+    gone = set(leaving)
+    stages = serving(context)
+    for peer, speed in carried_speeds(context, stages).items():
+        if peer not in gone:
+            found[stages[peer]] += speed
+    return found
+
+
+def serving(context: StepContext) -> dict[str, int]:
+    """Peer -> stage, of voters and of reachable participants that do not vote yet; without spares."""
+    spares = set(context.decision.spares)
+    found = {member.peer_id: member.stage for member in context.view.members if member.peer_id not in spares}
+    if context.setup.members_return:  # members that are switched off may keep their votes
+        found = {peer: stage for peer, stage in found.items() if peer in context.peers.reachable}
+    for peer in sorted(set(pending(context)) - spares):
+        found[peer] = context.decision.assignments[peer][-1]
+    return found
+
+
+def pending(context: StepContext) -> list[str]:
+    """Participants that are assigned to a stage, can be reached, and do not vote yet."""
+    here = context.decision.assignments.keys() & context.peers.reachable - context.decision.liars_removed.keys()
+    here -= set(context.decision.convicted)
+    return [peer for peer in context.decision.assignments if context.view.member(peer) is None and peer in here]
+
+
+# Which layers a key or group has ever held by a decision, and whether it may have more. Pure functions.
+
+
+def group_of(decision: Decision, peer: str) -> str:
+    """Return who has one share of the model with a peer: its site or delegate, else its tickets' group, its ticket, or
+    the peer itself."""
+    return decision.group_by_peer.get(peer, peer)
+
+
+def holdings_of(decision: Decision, model: LayerShares) -> Holdings:
+    """Return what was held before this run, and all that it has assigned. A key takes its layers along into a group."""
+    holdings = Holdings(decision.held_before)
+    for peer, stages in decision.assignments.items():
+        holdings.add(peer, group_of(decision, peer), holdings.of(peer) | model.layers(stages))
+    return holdings
+
+
+def _layers_held(decision: Decision, model: LayerShares, *holders: str) -> frozenset[int]:
+    """Return what `holdings_of` has for these keys and groups, without the work for all others."""
+    by_key = decision.assignments
+    by_group = decision.stages_by_group
+    stages = {stage for holder in holders for stage in (*by_key.get(holder, ()), *by_group.get(holder, ()))}
+    return model.layers(stages) | decision.holdings_before.of(*holders)
+
+
+def largest_share(holdings: Holdings, model: LayerShares) -> tuple[float, str]:
+    """Return the largest share of the model that a group has ever held, and that group."""
+    return max(((model.share(holdings.of(group)), group) for group in holdings.groups), default=(0.0, ""))
+
+
+def refusal(decision: Decision, model: LayerShares, known: Holdings, peer: str, layers: Iterable[int]) -> str:
+    """Why a peer must not be given the keys of these layers; empty if it may be.
+
+    The decision has to assign them to it now. Its key and its group each have to stay within the share, or to have held
+    these layers before. Unlike the run, this makes no exception for founders.
+
+    Args:
+        decision: a proven one.
+        model: with the layout of the decision's run.
+        known: what was held before the decision: by the checkpoint's manifest, and by the memory of the one who asks.
+        peer: who wants the layers.
+        layers: that it wants.
+    """
+    wanted = frozenset(layers)
+    group = group_of(decision, peer)
+    if decision.is_barred(peer):
+        return "the run has removed this participant, as it has lied or cheated"
+    if peer in decision.contributors:
+        return "a contributor gets its stage from replicas, and no keys"
+    if not wanted <= model.layers(decision.assignments.get(peer, ())[-1:]):
+        return "the decision does not assign these layers to this participant"
+    assigned = holdings_of(decision, model)
+    for who, holders in (("this participant", (peer,)), (f"its group {group}", (peer, group))):
+        held = known.of(*holders) | assigned.of(*holders)
+        if not (model.allows(held) or wanted <= known.of(*holders)):
+            share = model.share(held)
+            return f"{who} would have held {share:.0%} of the model, more than layout.max_model_share={model.limit:g}"
+    return ""
+
+
+# What a replica can carry if it has memory for only so many microbatches. Pure functions.
+#
+# By Little's law, its rate is at most those microbatches over the time for which it keeps each. That is the trip to the
+# last stage and back, so a fast replica of an early stage is worth less than it measures.
+
+
+QUEUEING = 3.0
+"""A trip through a busy pipeline takes this many times as long as its passes. Measured in virtual time."""
+
+
+def stage_time(speeds: Sequence[float]) -> float:
+    """Return the mean seconds of a token at a stage whose replicas have these tokens/s, and work in proportion."""
+    return len(speeds) / sum(speeds) if speeds else 0.0
+
+
+def memory_limits(setup: StepSetup, times: Sequence[float], transit_s: float = 0.0) -> list[float]:
+    """Return the most tokens/s of one replica of each stage. See `trip_times` for the arguments."""
+    return [setup.max_in_flight / trip if trip else math.inf for trip in trip_times(setup, times, transit_s)]
+
+
+def trip_times(setup: StepSetup, times: Sequence[float], transit_s: float = 0.0) -> list[float]:
+    """Return the seconds per token for which each stage keeps a microbatch.
+
+    Args:
+        setup: the run's settings.
+        times: each stage's `stage_time`.
+        transit_s: the further time of a whole trip. Each boundary is taken to have an equal share of it.
+    """
+    hop = transit_s / setup.tokens_per_microbatch / max(1, len(times) - 1)
+    trips = [QUEUEING * passes + hops * hop for hops, passes in enumerate(accumulate(reversed(times)))]
+    return trips[::-1]
+
+
+def carried_speeds(context: StepContext, stages: Mapping[str, int]) -> dict[str, float]:
+    """Return peer -> the tokens/s that it adds to its stage. Only the pipeline of a run with holders is that deep."""
+    speeds = {peer: context.speeds.of(peer) for peer in stages}
+    if not context.setup.layout.has_holders:
+        return speeds
+    by_stage: list[list[float]] = [[] for _ in range(context.setup.stages)]
+    for peer, stage in stages.items():
+        by_stage[stage].append(speeds[peer])
+    limits = memory_limits(context.setup, [stage_time(replicas) for replicas in by_stage], context.speeds.transit_s)
+    return {peer: min(speeds[peer], limits[stage]) for peer, stage in stages.items()}

@@ -1,0 +1,164 @@
+"""When a decision may change the run's settings, or skip samples. Pure functions.
+
+Only the owner changes settings, and `tessera set` checks the values before it signs. In a club the owner's word counts
+for nothing: a voter accepts only the changes that its own copy of the club's log has. A leader skips samples by itself,
+as often as `train.max_spike_rollbacks` allows.
+"""
+
+from __future__ import annotations
+
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.membership_messages import MAX_CHANGES, MAX_SETTINGS_BYTES, ChangeOrder
+from actors.steps.shared.spikes import KEPT, LossHistory
+from actors.steps.shared.step_state import StepContext
+from sharding.plan.steering import GO_BACK, MIX, Change, moved_to
+
+
+def why_not_steerable(context: StepContext) -> str:
+    """Return why nothing can be changed in the step under way; empty if it can."""
+    setup = context.setup
+    if setup.steering is None or not setup.trains or setup.train.objective != "next-token":
+        return "only a run that trains with train.objective=next-token can be steered"
+    if context.view.number <= 0 or context.step <= max(setup.codec_steps.calibrating, default=-1):
+        return "it has not begun to train yet"
+    if context.step >= context.last_step:
+        return "it has trained its last step"
+    if len(context.decision.changes) >= MAX_CHANGES:
+        return f"it has had {MAX_CHANGES} changes. Resume it from a checkpoint"
+    return ""
+
+
+def is_valid(context: StepContext, order: ChangeOrder) -> bool:
+    """Whether the owner has signed an order as the next change of this run, or a club's trustees have agreed on it."""
+    setup = context.setup
+    if why_not_steerable(context) or order.number != owners_changes(context.decision):
+        return False
+    if len(order.settings.encode()) > MAX_SETTINGS_BYTES:
+        return False
+    if setup.hosted:
+        return setup.is_agreed(order)
+    return context.is_owners(order.text(setup.run_id, setup.config_hash), order.signature)
+
+
+def commit_to_return_to(context: StepContext, order: ChangeOrder) -> int | None:
+    """Return the checkpoint to which a club's trustees send the run with an order; None if it changes settings."""
+    commit = Change(0, order.settings).values.get(GO_BACK) if context.setup.hosted else None
+    return commit if isinstance(commit, int) else None
+
+
+def owners_changes(decision: Decision) -> int:
+    """Return how many changes the owner has signed."""
+    return sum(bool(one.signature) for one in decision.changes)
+
+
+def may_skip(context: StepContext) -> bool:
+    """Whether the run may skip samples once more."""
+    skips = len(context.decision.changes) - owners_changes(context.decision)
+    skips += len(context.setup.checkpoint.skips_before)
+    return skips < context.setup.train.max_spike_rollbacks and not why_not_steerable(context)
+
+
+def next_changes(context: StepContext) -> tuple[Change, ...]:
+    """Return the changes for a leader's proposal between two rounds."""
+    order = context.change_order
+    known = context.decision.changes
+    if order is None or not is_valid(context, order) or commit_to_return_to(context, order) is not None:
+        return known
+    return (*known, Change(context.step, order.settings, order.signature))
+
+
+def changes_at(context: StepContext, commit: int) -> tuple[Change, ...]:
+    """Return the decided changes for a run that goes on from a commit, which may be an earlier one."""
+    changes = context.decision.changes
+    steering = context.setup.steering
+    return moved_to(changes, commit) if steering is None else steering.after(changes).rolled_back(commit).changes
+
+
+def changes_error(context: StepContext, decision: Decision) -> str:
+    """Return why a voter refuses the changes of a proposal; empty if it does not."""
+    known = changes_at(context, decision.step)
+    if decision.changes == known:
+        return ""
+    if decision.changes[:-1] != known or len(decision.changes) <= len(known):
+        return "it rewrites earlier changes of settings"
+    new = decision.changes[-1]
+    if decision.record is not None or new.step != decision.step or new.moved:
+        return "it changes settings, and not between two rounds"
+    if not new.signature:
+        is_skip = new == Change(new.step, skipped=new.skipped) and 0 < new.skipped <= most_skipped(context, new.step)
+        return "" if is_skip and may_skip(context) else "it skips samples that it may not"
+    order = ChangeOrder(owners_changes(context.decision), new.settings, new.signature)
+    if not new.skipped and is_valid(context, order):
+        commit = commit_to_return_to(context, order)
+        returns = decision.rollbacks != context.decision.rollbacks and decision.step in (commit, context.step)
+        return "" if commit is None or returns else "it does not return to the checkpoint that the trustees have chosen"
+    if context.setup.hosted:
+        return "this member has not heard that the trustees agree to its settings"
+    return "the run's owner has not signed its settings"
+
+
+def most_skipped(context: StepContext, commit: int) -> int:
+    """Return the samples from a commit to the end of the longest round that could be under way."""
+    return samples_until(context, commit, context.step + context.setup.rounds.length(context.step))
+
+
+def samples_until(context: StepContext, commit: int, end: int) -> int:
+    """Return what a rollback to a commit has to skip, so that it continues with the samples of step `end`."""
+    steering = context.setup.steering
+    if steering is None:
+        return 0
+    return steering.sample_at(end) - steering.rolled_back(commit).sample_at(commit)
+
+
+# Keeps the losses by which a spike is recognised through new leaders, restarts, rollbacks and resumes. Pure functions.
+#
+# Each commit's decision carries them, so whoever leads next has them. A manifest has those before its commit, and the
+# launcher passes them to the run that resumes it.
+
+
+_EARLIER_SAVES = 3
+"""The snapshots, and the checkpoints, before which the losses stay. A run keeps this many of each by default."""
+
+
+def losses_before(context: StepContext, commit: int) -> LossHistory:
+    """Return the known losses that led to a commit, as far as they are of its mix. Other text has another loss."""
+    decision = context.decision
+    resumed = context.setup.checkpoint.resumed_losses
+    known = LossHistory(dict(enumerate(resumed, context.setup.first_commit - len(resumed))))
+    carried = LossHistory.unpacked(decision.losses) if decision.losses else context.losses
+    for step, loss in carried.between(0, commit).items():
+        known.add(step, loss)
+    if not decision.losses and decision.record is not None:  # this process may have begun with it
+        _add(known, decision.record)
+    first = max((one.step for one in decision.changes if one.step <= commit and MIX in one.values), default=0)
+    return LossHistory(known.between(first, commit))
+
+
+def losses_after(context: StepContext, record: CommitRecord) -> bytes:
+    """Return `Decision.losses` for the commit of the step under way."""
+    if not context.setup.train.max_spike_rollbacks:
+        return b""
+    history = losses_before(context, context.step)
+    remember(context, history, record)
+    return history.packed()
+
+
+def remember(context: StepContext, history: LossHistory, record: CommitRecord) -> None:
+    """Add the losses of a commit to a history, and drop those that no rollback will need."""
+    _add(history, record)
+    setup = context.setup
+    commits = [context.saved.newest_checkpoint[1], context.saved.assigned[1]]
+    for interval in filter(None, (setup.snapshot_interval, setup.checkpoint_interval)):
+        commits += [(record.commit // interval - back) * interval for back in range(_EARLIER_SAVES)]
+    history.keep(record.commit, commits)
+
+
+def losses_in_manifest(context: StepContext, commit: int) -> list[float]:
+    """Return the losses of the last steps before a commit, for a run that resumes from its checkpoint."""
+    return list(losses_before(context, commit).between(0, commit).values())[-KEPT:]
+
+
+def _add(history: LossHistory, record: CommitRecord) -> None:
+    if record.loss is not None:
+        history.add_round(record.step, record.local_steps.losses if record.local_steps else [record.loss])

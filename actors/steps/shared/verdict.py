@@ -1,0 +1,279 @@
+"""The proofs by which a decision removes a member for good, or pardons it. Every voter checks them.
+
+benchmarks/studies/protocols.md says what honest machines differ by. Old decisions are verified by these limits, so
+they may only become lower.
+
+Codecs amplify rounding. So a twin that disagrees computes again with 3 % noise, and widens the tolerance by twice its
+own change.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from itertools import combinations
+from typing import Any, ClassVar, Protocol, TypeVar
+
+import numpy as np
+
+from actors.steps.consensus.decision import Decision, Equivocation, SignedProposal
+from actors.steps.consensus.evidence import MAX_PARDONED, Evidence, Pardon, SignedAnswer, TwinFinding
+from actors.steps.consensus.proof import DecisionProofs
+from actors.steps.consensus.schema import digest
+from actors.steps.shared.arrays import PROJECTIONS, vector_norm
+from actors.steps.shared.step_state import StepContext
+
+TOLERANCE = 0.1
+"""The tolerance of the `distance` between results of the same weights."""
+
+# Within a round of local steps, replicas have other weights. This is the tolerance of the distance between the
+# directions then, which is 1.41 for unrelated ones; and the factor by which the sizes may differ. Honest replicas
+# exceed both when the loss is low, so this tolerance only decides who is checked more often.
+LOCAL_TOLERANCE = 1.1
+LOCAL_FACTOR = 10.0
+
+SPREADS = 2.0
+"""A result may also be this many times as far away as the twin's own moves with other rounding."""
+STEPS_APART = 2
+"""In old evidence, a twin's inner steps may differ from the member's by this many, and a quarter."""
+
+# In old evidence, these distances count with any inner steps: opposite directions, and a factor of 50 in size.
+OPPOSITE = (1.8, 2.1)
+ABSURD = 7.0
+
+MARGIN = 2.0
+"""An answer has to be this many times as far from the twins as they are from each other."""
+
+
+class _Signable(Protocol):
+    """A dataclass with a signature."""
+
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+    @property
+    def signature(self) -> bytes: ...
+
+
+Statement = TypeVar("Statement", bound=_Signable)
+
+
+def signed(proofs: DecisionProofs, statement: Statement) -> Statement:
+    """Return a statement with this participant's signature."""
+    return replace(statement, signature=proofs.sign_statement(type(statement).__name__, statement))
+
+
+def is_signed(proofs: DecisionProofs, peer: str, statement: Statement) -> bool:
+    """Whether a peer has signed a statement."""
+    return proofs.has_stated(peer, type(statement).__name__, replace(statement, signature=b""), statement.signature)
+
+
+def distance(one: bytes, other: bytes, *, of_directions: bool = False) -> float:
+    """Return the distance of two tensors over the geometric mean of their sizes, from their projections.
+
+    That is 1.41 for unrelated ones, 2 for opposite ones, and infinite if just one is zero or any is not finite.
+    `of_directions`: sizes count only beyond `LOCAL_FACTOR`.
+    """
+    a, b = (np.frombuffer(projections, "<f4").astype(np.float64) for projections in (one, other))
+    if not (np.isfinite(a).all() and np.isfinite(b).all()):
+        return math.inf
+    # the same bits at every voter
+    size_a = math.sqrt(math.fsum(a * a))
+    size_b = math.sqrt(math.fsum(b * b))
+    if not (size_a and size_b):
+        return math.inf if size_a or size_b else 0.0
+    if of_directions and 1 / LOCAL_FACTOR <= size_a / size_b <= LOCAL_FACTOR:
+        b = b * (size_a / size_b)
+        size_b = size_a
+    return math.sqrt(math.fsum((a - b) * (a - b)) / size_a / size_b)
+
+
+def is_local(answer: SignedAnswer, finding: TwinFinding) -> bool:
+    """Whether member and twin may have had other weights."""
+    return bool(answer.inner_steps or finding.inner_steps)
+
+
+def difference(answer: SignedAnswer, finding: TwinFinding) -> float:
+    """Return how far an answer is from the twin's result."""
+    return distance(finding.claimed, finding.own, of_directions=is_local(answer, finding))
+
+
+def tolerance(answer: SignedAnswer, finding: TwinFinding) -> float:
+    """Return how far it may be."""
+    return math.hypot(LOCAL_TOLERANCE if is_local(answer, finding) else TOLERANCE, SPREADS * finding.spread)
+
+
+def differs(answer: SignedAnswer, finding: TwinFinding) -> bool:
+    """Whether an answer is further from the twin's result than honest machines are."""
+    return difference(answer, finding) > tolerance(answer, finding)
+
+
+def points_elsewhere(finding: TwinFinding) -> bool:
+    """Whether an answer has hardly anything in common with the twin's result, whatever their sizes are."""
+    if not 0 < (apart := distance(finding.claimed, finding.own)) < math.inf:
+        return apart > 0
+    a, b = (np.frombuffer(one, "<f4").astype(np.float64) for one in (finding.claimed, finding.own))
+    return vector_norm(a / vector_norm(a) - b / vector_norm(b)) > LOCAL_TOLERANCE
+
+
+def is_finding(proofs: DecisionProofs, answer: SignedAnswer, finding: TwinFinding) -> bool:
+    """Whether a finding is well-formed, about this answer, and signed by its twin."""
+    whole = len(finding.claimed) == len(finding.own) == 4 * PROJECTIONS and 0 <= finding.spread < math.inf
+    return whole and finding.answer == digest(answer) and is_signed(proofs, finding.twin, finding)
+
+
+def _is_comparable(answer: SignedAnswer, finding: TwinFinding) -> bool:
+    found = difference(answer, finding)
+    is_near = abs(finding.inner_steps - answer.inner_steps) <= STEPS_APART + answer.inner_steps // 4
+    return is_near or OPPOSITE[0] < found < OPPOSITE[1] or found > ABSURD
+
+
+def are_conclusive(answer: SignedAnswer, findings: Sequence[TwinFinding]) -> bool:
+    """Whether twins that had come about as far in the round agree with each other, and not with the answer."""
+    local = any(is_local(answer, one) for one in findings)
+    apart = max(distance(one.own, other.own, of_directions=local) for one, other in combinations(findings, 2))
+    return all(
+        one.seed == findings[0].seed
+        and _is_comparable(answer, one)
+        and differs(answer, one)
+        and difference(answer, one) > MARGIN * apart
+        for one in findings
+    )
+
+
+def accusers_needed(decision: Decision) -> int:
+    """Return how many replicas have to accuse a member: more than may lie, and never one alone."""
+    return max(2, decision.liars + 1)
+
+
+def may_convict(known: Decision, accused: str, accusers: Sequence[str]) -> bool:
+    """Whether these are the right kind of accusers. Contributors may all be one person, so alone they convict nobody.
+
+    A founder is convicted only by founders.
+    """
+    founders = [one not in known.contributors for one in accusers]
+    return any(founders) if accused in known.contributors else all(founders)
+
+
+def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recorded: bool = False) -> bool:
+    """Whether evidence convicts a participant after this decision. Only a pardon makes it expire.
+
+    Only results of equal weights convict. Up to version 0.4, those of later local steps did too, so they are accepted
+    in a decision that is `recorded` with the signatures of a quorum.
+    """
+    peer = evidence.peer
+    answer = evidence.answer
+    if evidence.step_id <= known.pardoned_until(peer):
+        return False
+    if answer is not None:
+        accusers = [one.twin for one in evidence.twins]
+        stages = {answer.stage}
+    else:
+        accusers = [one.witness for one in evidence.parts]
+        stages = {one.stage for one in evidence.parts}
+    if not len({*accusers} - {peer}) == len(evidence.twins) + len(evidence.parts) == accusers_needed(known):
+        return False
+    if len(stages) > 1 or any(
+        known.is_barred(one) or not stages.issubset(known.assignments.get(one, ())) for one in (peer, *accusers)
+    ):
+        return False
+    if not may_convict(known, peer, accusers):
+        return False
+    if answer is None:
+        return all(one.peer == peer and is_signed(proofs, one.witness, one) for one in evidence.parts)
+    return (
+        answer.peer == peer
+        and (recorded or not any(is_local(answer, one) for one in evidence.twins))
+        and is_signed(proofs, peer, answer)
+        and all(is_finding(proofs, answer, one) for one in evidence.twins)
+        and are_conclusive(answer, evidence.twins)
+    )
+
+
+def convictions_error(proofs: DecisionProofs, known: Decision, decision: Decision, *, recorded: bool = False) -> str:
+    """Why a decision cannot follow on another, as far as convictions are concerned; empty if it can. See `proves`."""
+    standing = tuple(one for one in known.convicted if decision.pardoned_until(one) <= known.pardoned_until(one))
+    if decision.convicted[: len(standing)] != standing:
+        return "a convicted participant would be forgotten"
+    new = decision.convicted[len(standing) :]
+    if len(new) > 1 or (new and (decision.record is not None or decision.rollbacks != known.rollbacks)):
+        return "a conviction needs a decision of its own"
+    if new != tuple(one.peer for one in decision.evidence) or not all(
+        proves(proofs, known, one, recorded=recorded) for one in decision.evidence
+    ):
+        return "its evidence does not prove that work was wrong"
+    back = any(decision.view.member(peer) is not None for peer in decision.convicted)
+    return "a convicted participant would be a member" if back else ""
+
+
+def grounds(evidence: Evidence) -> str:
+    """Return what valid evidence shows, for people."""
+    if (answer := evidence.answer) is None:
+        return f"{len(evidence.parts)} other replicas found its parts of the average of an impossible size"
+    kind = "a gradient" if answer.is_gradient else "an activation"
+    return f"it has signed {kind} that {len(evidence.twins)} other replicas compute otherwise"
+
+
+# When a decision may lift a conviction. Pure functions.
+
+
+def is_valid(context: StepContext, pardon: Pardon) -> bool:
+    """Whether the owner has signed a pardon for a conviction that stands. One that was used before does not count."""
+    known = context.decision
+    return (
+        pardon.peer in known.convicted
+        and known.pardoned_until(pardon.peer) < pardon.step_id <= context.step_id
+        and len(pardons_with(known, pardon)) <= MAX_PARDONED
+        and context.is_owners(pardon.text(context.setup.run_id), pardon.signature)
+    )
+
+
+def pardons_with(known: Decision, pardon: Pardon) -> tuple[Pardon, ...]:
+    """Return the pardons of the decision that grants a further one."""
+    return (*(one for one in known.pardons if one.peer != pardon.peer), pardon)
+
+
+def pardons_error(context: StepContext, decision: Decision) -> str:
+    """Return why a voter refuses the pardons of a proposal; empty if it does not."""
+    known = context.decision
+    pardons = decision.pardons
+    if pardons == known.pardons:
+        return ""
+    if pardons and pardons == pardons_with(known, pardons[-1]) and is_valid(context, pardons[-1]):
+        return ""
+    return "it changes the pardons without the signature of the run's owner"
+
+
+# Leaders that make two proposals with one ballot. Their signatures prove it, so a decision removes them for good.
+#
+# A voter sees one proposal of a lying leader, as each gets its own. So voters tell the next leader what they have seen.
+
+
+def see(context: StepContext, proposal: SignedProposal) -> bool:
+    """Remember a proposal; returns whether the owner of its ballot has signed it for the slot under way."""
+    leader = context.view.ballot_owner(context.paxos.slot, proposal.ballot).peer_id
+    if proposal.slot != context.paxos.slot or not context.proofs.has_proposed(leader, proposal):
+        return False
+    first = context.proposals.setdefault(proposal.ballot, proposal)
+    proof = Equivocation(first, proposal)
+    if first.digest != proposal.digest and context.proofs.proves_lie(leader, proof):
+        context.proven_liars.setdefault(leader, proof)
+    return True
+
+
+def newest(context: StepContext) -> SignedProposal | None:
+    """Return the proposal with the highest ballot that was seen in the slot under way."""
+    return context.proposals[max(context.proposals)] if context.proposals else None
+
+
+def removals_error(
+    context: StepContext, before: Mapping[str, Equivocation], after: Mapping[str, Equivocation], members: Iterable[str]
+) -> str:
+    """Why a decision that removes these liars must not be accepted; empty if it may be."""
+    if any(after.get(peer) != proof for peer, proof in before.items()):
+        return "a participant that has lied would be forgotten"
+    for peer, proof in after.items():
+        if peer not in before and not context.proofs.proves_lie(peer, proof):
+            return f"nothing proves that {context.name(peer)} has lied"
+    back = sorted(after.keys() & set(members))
+    return f"{context.name(back[0])} has lied, and would have a vote" if back else ""

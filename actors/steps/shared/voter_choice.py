@@ -1,0 +1,92 @@
+"""The committee and the first leader that a decision names. Leaders propose by these functions, and voters check."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter, choose_committee, seats
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.membership_messages import AdmissionRequest
+from actors.steps.shared.step_state import StepContext
+
+
+def new_member(context: StepContext, peer: str, join: AdmissionRequest) -> Voter:
+    """Return the entry of a joiner in the next view."""
+    return Voter(peer, join.report.generation, join.name, join.stage, _since(context))
+
+
+def _since(context: StepContext) -> int:
+    return context.view.number + 1 if context.view.committee and context.view.number > 0 else 0
+
+
+def lacks_committee(context: StepContext) -> bool:
+    """Whether too many members vote: their acceptor states are those of a release without committees."""
+    view = context.view
+    return not view.committee and len(view.members) > seats(context.setup.committee_size, view.liars)
+
+
+def fewest_voters(context: StepContext) -> int:
+    """Return how many members keep their votes through the night, in a run whose members return.
+
+    Three do at least, so that the run depends on no single disk. In a small run, any majority of the members must be
+    able to go on, whoever has switched off last. Only an even number of them can then spare a vote.
+    """
+    assigned = context.decision.assignments.keys()
+    if len(assigned) > context.setup.committee_size:
+        return FEWEST_VOTERS
+    members = len(context.view.peers | (assigned & context.peers.reachable))
+    return max(FEWEST_VOTERS, members if members % 2 else members - 1)
+
+
+def with_voters(context: StepContext, draft: Decision) -> Decision:
+    """Return a proposal with its committee, its first leader and the number of its view."""
+    committee = _committee(context, draft)
+    view = context.view
+    leader = ""
+    if committee and not draft.liars:  # a leader that may lie must not stay for as long as it likes
+        me = context.me.peer_id
+        here = context.peers.reachable
+        leader = min(committee, key=lambda peer: (peer != me, peer not in here, not view.has_vote(peer)))
+    number = view.number + (committee != view.committee or draft.members != view.members)
+    return replace(draft, view_number=number, committee=committee, leader=leader)
+
+
+def _committee(context: StepContext, decision: Decision) -> tuple[str, ...]:
+    view = context.view
+    is_settled = view.number > 0 and not lacks_committee(context)
+    if decision.record is not None or (is_settled and decision.members == view.members):
+        return view.committee
+    stay = set(decision.members) if view.number > 0 else set()
+    # Removals must not matter: a proposal that was accepted before one is proposed again after it.
+    seated = {peer for peer in view.committee or view.peers if view.member(peer) in stay}
+    guests = set(decision.tickets.values())
+    size = context.setup.committee_size
+    eligible = [one for one in decision.members if one.peer_id not in decision.contributors]
+    committee = choose_committee(eligible, seated, decision.group_by_peer, guests, size, view.liars)
+    if committee or len(eligible) == len(decision.members):
+        return committee
+    return tuple(one.peer_id for one in eligible)
+
+
+def voters_error(context: StepContext, decision: Decision) -> str:
+    """Why a proposal with these voters must not be accepted; empty if it may be."""
+    view = context.view
+    if decision.members != view.members:
+        since = _since(context)
+        if any(one.since != since and view.member(one.peer_id) != one for one in decision.members):
+            return "it changes how long a member has stayed"
+    if decision.reserved != context.setup.layout.reserved:
+        return "it changes the reserved stages"
+    if decision.reserved and decision.contributors.issuperset(decision.view.peers):
+        return "it has no member that may vote"
+    is_of_earlier_release = lacks_committee(context) and view.number > 0 and not decision.committee
+    if not is_of_earlier_release and decision.committee != _committee(context, decision):
+        return "its committee is not the one that the rule chooses"
+    leaders = decision.committee if decision.committee and not decision.liars else ("",)
+    return "" if decision.leader in leaders else "it names a leader that may not lead"
+
+
+def has_reachable_quorum(context: StepContext, decision: Decision) -> bool:
+    """Whether the voters after a decision could decide. Members that are lost may not be declared dead yet."""
+    view = decision.view
+    return sum(voter.peer_id in context.peers.reachable for voter in view.voting) >= view.quorum

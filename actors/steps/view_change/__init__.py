@@ -1,1 +1,0 @@
-"""Changes of the committed view and of stages: admission, moves, lost stages, rollback."""
