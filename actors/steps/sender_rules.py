@@ -13,7 +13,6 @@ from typing import Any
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus import leader_messages as leading
 from actors.steps.consensus import membership_messages as membership
-from actors.steps.consensus import messages as parts
 from actors.steps.consensus import messages as voting
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.packed_work import PackedWork, is_below
@@ -171,8 +170,8 @@ RULES: dict[type[Message], Rule | None] = {
     voting.BallotRejected: None,
     voting.Decided: None,
     voting.DecisionRequest: None,
-    parts.DetailsRequest: None,
-    parts.DetailsAnswer: None,
+    voting.DetailsRequest: None,
+    voting.DetailsAnswer: None,
     leading.Heartbeat: None,
     leading.LabsAwaited: None,
     leading.Plan: None,

@@ -14,7 +14,6 @@ from actors.steps.extension import Extension
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.trust import judge, speeds, validations
 from actors.steps.open_run.trust import reports as figures
-from actors.steps.open_run.trust import reports as losses
 from actors.steps.open_run.trust.judge import Reachability
 from actors.steps.open_run.trust.messages import LeftOut
 from actors.steps.open_run.trust.state import OpenRunState
@@ -106,10 +105,10 @@ class OpenRunTrust(OpenRunState, Part):
 
     @property
     def wants_own_losses(self) -> bool:
-        return losses.tells_own_losses(self._context)
+        return figures.tells_own_losses(self._context)
 
     def loss_sums(self, order: StartAveraging, counted: Mapping[int, float]) -> tuple[float, ...]:
-        return losses.loss_sums(self._context, order, counted)
+        return figures.loss_sums(self._context, order, counted)
 
     def validation_policy(self, origins: Sequence[str], stages: Sequence[Sequence[str]]) -> validations.Validations:
         return validations.Validations(self._context, origins, stages)
@@ -118,7 +117,7 @@ class OpenRunTrust(OpenRunState, Part):
         return validations.announced_losses(self._context, reports)
 
     def believed_plans(self, reports: Mapping[str, MemberReport]) -> Mapping[str, MemberReport]:
-        """One contributor's word gives no validation losses."""
+        """One contributor's word gives no validation figures."""
         if not self._context.decision.contributors:
             return reports
         validated = validations.announced_losses(self._context, reports)
@@ -135,7 +134,7 @@ class OpenRunTrust(OpenRunState, Part):
     def recorded_losses(
         self, order: StartAveraging, reports: Mapping[str, ReadyToCommit], told: Sequence[float]
     ) -> Sequence[float]:
-        return losses.bounded_losses(self._context, order, reports, told)
+        return figures.bounded_losses(self._context, order, reports, told)
 
     def recorded_reports(self, order: StartAveraging, reports: Mapping[str, ReadyToCommit]) -> dict[str, ReadyToCommit]:
         return figures.bounded_reports(self._context, order, reports)

@@ -1,8 +1,9 @@
 """One round, at the leader and at each replica. A round is a single step, or several local steps as in DiLoCo.
 
-The leader goes through `phases.py` with a `LedSlot`: its planner routes microbatches, `averages.py` orders the averages,
-and `commit_proposal.py` makes the commit. A replica computes in `stage_worker.py`, and averages in `replica_round.py`.
-`kind.py` lists what another kind of round can do differently. The core has only exact rounds, which lose no work.
+The leader goes through `phases.py` with a `LedSlot`: its planner routes microbatches, `averages.py` orders the
+averages, and `commit_proposal.py` makes the commit. A replica computes in `stage_worker.py`, and averages in
+`replica_round.py`. `kind.py` lists what another kind of round can do differently. The core has only exact rounds,
+which lose no work.
 
 By default, rounds begin with one step and grow (`averaging.growth`). An inner step clips each stage to `max_grad_norm`
 / sqrt(stages). The built-in outer step is SGD with Nesterov momentum. That and the round's first weights take 8 bytes

@@ -10,7 +10,7 @@ import pytest
 from actors.steps.averaging import allreduce, formats
 from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
-from actors.steps.rounds import part_rules as part_rules
+from actors.steps.rounds import part_rules
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.shared import arrays
 from actors.steps.shared.arrays import SMALLEST_OFFLOADED, same_squares, sum_of_squares

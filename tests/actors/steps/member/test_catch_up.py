@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from actors.messaging.registry import build_registry
-from actors.steps.consensus import schema as size
 from actors.steps.consensus.messages import Decided, DecisionRequest
 from actors.steps.consensus.proof import MAX_KEPT_BYTES
+from actors.steps.consensus.schema import MAX_BYTES, MAX_ENTRIES
 from actors.steps.shared.effects import Committed
 from actors.transport.wire import fields, schema
 from tests.actors.steps.support.builders import Desk, commit_of, decision_of, sent, voters
@@ -82,6 +82,6 @@ def test_a_large_answer_is_not_repeated_at_once() -> None:
 
 
 def test_sizes_are_close_upper_bounds_of_what_the_encoder_makes() -> None:
-    assert (size.MAX_BYTES, size.MAX_ENTRIES) == (schema.MAX_HEADER, fields.MAX_ENTRIES)
+    assert (MAX_BYTES, MAX_ENTRIES) == (schema.MAX_HEADER, fields.MAX_ENTRIES)
     context = ahead("c").core.context
     assert 0.9 < len(REGISTRY.encode(context.decided)) / context.decided.proven.weight <= 1

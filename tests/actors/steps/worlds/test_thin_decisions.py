@@ -10,10 +10,8 @@ import pytest
 
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.messages import Decided
-from actors.steps.member import decision_transfer as roster_transfer
-from actors.steps.member import decision_transfer as thin_messages
-from actors.steps.recovery import chunk_fetch as download
-from actors.steps.recovery import provider
+from actors.steps.member import decision_transfer
+from actors.steps.recovery import chunk_fetch, provider
 from actors.steps.recovery.transfer_messages import ChunkPage, ChunkRequest, StateRequest, TransferKind
 from actors.steps.shared import effects, events
 from tests.worlds.committee.seeds import CommitteeWorld
@@ -34,7 +32,7 @@ def with_newcomer(meddle=None) -> CommitteeWorld:
 
 
 def test_members_get_heads_and_a_newcomer_gets_pages_although_a_provider_lies(monkeypatch) -> None:
-    for module in (download, roster_transfer):
+    for module in (chunk_fetch, decision_transfer):
         monkeypatch.setattr(module, "PAGE_BYTES", 100)
     pages, details, lies = Counter[str](), Counter[bool](), []
 
@@ -64,8 +62,8 @@ def test_a_world_finds_a_member_that_acts_without_the_new_assignments(monkeypatc
         is_unlucky = head.slot > 1 and head.thin.change and next(lookups) == 3  # the first two are the voters'
         return known(head.thin.change.base) if is_unlucky else roster_for(head, known)
 
-    roster_for, lookups = thin_messages.roster_for, count()
-    monkeypatch.setattr(thin_messages, "roster_for", keeps_the_old)
+    roster_for, lookups = decision_transfer.roster_for, count()
+    monkeypatch.setattr(decision_transfer, "roster_for", keeps_the_old)
     with pytest.raises(Violation, match="with other assignments than others"):
         with_newcomer()
 
