@@ -68,7 +68,7 @@ def check_run(command: str, config: RunConfig) -> None:
         data = dataclasses.replace(config.data, lengthens_rows=False)
         check_schedules(with_run_id(dataclasses.replace(config, train=train, data=data)))
     if command == "reference":
-        from orchestrator.run.reference.command import check_reference  # it imports torch
+        from orchestrator.run.reference.driver import check_reference  # it imports torch
 
         check_reference(config)
         return

@@ -77,7 +77,7 @@ def run(
     for note in unused_by_command(command, config, starts_cluster=starts_cluster):
         console.print(note.line)
     if command == "reference":
-        from orchestrator.run.reference.command import run_reference_command
+        from orchestrator.run.reference.driver import run_reference_command
 
         code = run_reference_command(config, command_line, console, watcher.watch, routes)
     else:

@@ -105,7 +105,7 @@ def reference(
     followed = os.fspath(routes.folder if isinstance(routes, Result) else routes)
 
     def train(loaded: RunConfig, console: Console, watch: Watch) -> int:
-        from orchestrator.run.reference.command import run_reference_command
+        from orchestrator.run.reference.driver import run_reference_command
 
         loaded = _with_free_folder(loaded, "-reference")
         return run_reference_command(loaded, "tessera.testing.reference()", console, watch, followed)

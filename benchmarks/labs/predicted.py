@@ -10,12 +10,12 @@ from pathlib import Path
 
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.config.loading import given_keys, load
-from orchestrator.planning.command import make_plan
 from orchestrator.planning.consortium import LabsOutlook, labs_outlook
 from orchestrator.planning.lab_jobs import lab_jobs
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.offers import USABLE_MEMORY, Cut, Offer, chosen_cut
 from orchestrator.planning.plan_text import best_settings
+from orchestrator.planning.planner import make_plan
 from orchestrator.planning.run_plan import RunPlan
 
 CASES = Path(__file__).parent / "cases"

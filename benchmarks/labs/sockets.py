@@ -34,8 +34,8 @@ from benchmarks.testbed.netlab.lab import lab, unavailable
 from benchmarks.testbed.netlab.router import SiteConfig
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.planning.command import make_plan
 from orchestrator.planning.layouts.forecasts import PlannedLayout
+from orchestrator.planning.planner import make_plan
 from orchestrator.run.participants.specs import initial_specs
 
 CONFIG = str(CASES / "sockets.yaml")

@@ -16,9 +16,9 @@ from benchmarks.wan.sized_engine import SizedEngine
 from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
-from orchestrator.planning.command import make_plan
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.plan_text import settings
+from orchestrator.planning.planner import make_plan
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.testing import shards as simulated_shards
 from orchestrator.testing.network import Quality

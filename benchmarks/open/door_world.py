@@ -32,8 +32,6 @@ from actors.shards.memory_fit import FreeMemory
 from actors.steps.consensus.contributors import MachineName, public_name
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
-from orchestrator.cli.joining.contributor import contribute
-from orchestrator.cli.joining.join import How
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -42,6 +40,7 @@ from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.messages import read_request
 from orchestrator.open_run.admission.service import DoorService
+from orchestrator.open_run.contributor.joining import contribute
 from orchestrator.open_run.contributor.minimums import Machine
 from orchestrator.open_run.contributor.system import ContributorSystem
 from orchestrator.run.doctor.greeting import Greeter
@@ -51,6 +50,7 @@ from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run
 from orchestrator.run.joining.ticket_config import joining_config
+from orchestrator.run.operate.join import How
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testing.home import DOWN, Home
 from orchestrator.testing.kernel import Kernel

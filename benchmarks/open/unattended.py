@@ -29,8 +29,8 @@ from benchmarks.open.journey import RUN, Story, busy_s
 from benchmarks.testbed import s3_server
 from benchmarks.testbed.loopback_club import LoopbackFriend
 from benchmarks.testbed.netlab.club import HANGS_S, say
-from orchestrator.cli.demos.machines import free_ports
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
+from orchestrator.open_run.demo.machines import free_ports
 from orchestrator.open_run.public_page.health import state_at
 from orchestrator.open_run.public_page.summary import Summary
 from orchestrator.run.local.ray_privacy import private_environment

@@ -25,7 +25,7 @@ def _add_versions(commands: Subcommands) -> None:
 
 
 def _versions(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.versions import show_versions
+    from orchestrator.club.operate.version_choice import show_versions
 
     return show_versions(options.run, as_json=options.json, console=console)
 
@@ -55,7 +55,7 @@ def _add_contribute(commands: Subcommands) -> None:
 
 
 def _contribute(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.contribute import contribute_command
+    from orchestrator.club.operate.contributing import contribute_command
 
     return contribute_command(options, console)
 
@@ -76,12 +76,12 @@ def _add_backup_and_restore(commands: Subcommands) -> None:
 
 
 def _backup(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.backup import backup_command
+    from orchestrator.club.operate.backup_report import backup_command
 
     return backup_command(options.file, console, keys_only=getattr(options, "keys_only", False))
 
 
 def _restore(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.backup import restore_command
+    from orchestrator.club.operate.backup_report import restore_command
 
     return restore_command(options.file, console)

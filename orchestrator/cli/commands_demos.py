@@ -84,8 +84,8 @@ def _add_open_demo(commands: Subcommands) -> None:
 
 
 def _open_demo(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.demos.open_config import load_open_demo
-    from orchestrator.cli.demos.open_demo import run_open_demo
+    from orchestrator.open_run.demo.config import load_open_demo
+    from orchestrator.open_run.demo.open_demo import run_open_demo
     from tessera.dry_run import check_run, print_settings
 
     config = load_open_demo(options.set)

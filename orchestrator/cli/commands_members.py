@@ -113,7 +113,7 @@ def _add_host(commands: Subcommands) -> None:
 
 
 def _host(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.joining.host import host_command
+    from orchestrator.club.commands.host import host_command
 
     return host_command(options, options.command_line, console)
 
@@ -154,10 +154,10 @@ def _ticket(options: argparse.Namespace, console: Console) -> int:
     closes = getattr(options, "close", False)
     replaces = getattr(options, "replace", False)
     if getattr(options, "public", False) or closes or replaces:
-        from orchestrator.cli.joining.public_line import print_public_line
+        from orchestrator.open_run.operate.public_line import print_public_line
 
         return print_public_line(options.run, options.owner, options.source, closes=closes, replaces=replaces)
-    from orchestrator.cli.joining.ticket import print_ticket
+    from orchestrator.run.operate.ticket import print_ticket
 
     return print_ticket(
         options.run,
@@ -240,7 +240,7 @@ def _hide_ticket_pieces(options: argparse.Namespace, rest: list[str]) -> list[st
 
 
 def _join(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.joining.command import join_command
+    from orchestrator.cli.commands.join import join_command
 
     return join_command(options, console)
 
@@ -310,19 +310,19 @@ def _add_owner_commands(commands: Subcommands) -> None:
 
 
 def _revoke(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.joining.owner import revoke
+    from orchestrator.run.operate.owner import revoke
 
     return revoke(options.run, options.names, options.address, options.owner, console)
 
 
 def _renew(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.joining.owner import renew
+    from orchestrator.run.operate.owner import renew
 
     return renew(options.run, options.address, options.owner, console)
 
 
 def _delegate(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.joining.owner import delegate
+    from orchestrator.run.operate.owner import delegate
 
     return delegate(options.run, options.name, options.out, options.owner, console, separate=options.separate)
 
@@ -347,6 +347,6 @@ def _add_relay(commands: Subcommands) -> None:
 
 
 def _relay(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.relay import relay_command
+    from orchestrator.club.operate.relay import relay_command
 
     return relay_command(options.key, options.listen, options.port, options.up, console)

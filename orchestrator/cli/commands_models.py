@@ -17,7 +17,7 @@ from orchestrator.cli.declaring import (
     add_version_choice,
     is_one_word,
 )
-from orchestrator.cli.sampling_flags import add_sampling_flags
+from orchestrator.inference.commands.generate import add_sampling_flags
 
 
 def add_commands(commands: Subcommands) -> None:
@@ -49,7 +49,7 @@ def _add_checkpoints(commands: Subcommands) -> None:
 
 
 def _checkpoints(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.checkpoints import show_checkpoints, show_rights
+    from orchestrator.artifacts.checkpoint_list import show_checkpoints, show_rights
 
     if options.rights:
         return show_rights(options.url, as_json=options.json, console=console)
@@ -115,7 +115,7 @@ def _export(options: argparse.Namespace, console: Console) -> int:
 
         console.print(withdraw_requests(options.checkpoints))
         return 0
-    from orchestrator.cli.export import export_command
+    from orchestrator.cli.commands.export import export_command
 
     return export_command(options, console)
 
@@ -148,10 +148,10 @@ def _require_model(options: argparse.Namespace, rest: list[str]) -> list[str]:
 def _generate(options: argparse.Namespace, console: Console) -> int:
     _choose_version(options)
     if options.run is not None:
-        from orchestrator.cli.generate_run import generate_with_run
+        from orchestrator.inference.terminal.generate_run import generate_with_run
 
         return generate_with_run(options, console)
-    from orchestrator.cli.generate import generate_command
+    from orchestrator.inference.terminal.generate import generate_command
 
     return generate_command(options, console)
 
@@ -166,7 +166,7 @@ def _add_chat(commands: Subcommands) -> None:
 def _chat(options: argparse.Namespace, console: Console) -> int:
     if options.checkpoints:
         _choose_version(options)
-    from orchestrator.cli.chat import chat_command
+    from orchestrator.inference.terminal.chat import chat_command
 
     return chat_command(options, console)
 
@@ -208,7 +208,7 @@ def _add_eval(commands: Subcommands) -> None:
 
 def _eval(options: argparse.Namespace, console: Console) -> int:
     _choose_version(options)
-    from orchestrator.inference.evaluation.command import eval_command
+    from orchestrator.inference.evaluation.runner import eval_command
 
     return eval_command(options, console)
 
@@ -236,7 +236,7 @@ def _add_write(commands: Subcommands) -> None:
 
 
 def _write(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.club.writing.command import write_command
+    from orchestrator.club.writing.writer import write_command
 
     return write_command(options, console)
 
@@ -267,7 +267,7 @@ def _add_serve(commands: Subcommands) -> None:
 
 
 def _serve(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.serve import serve_command
+    from orchestrator.inference.commands.serve import serve_command
 
     return serve_command(options, options.command_line, console)
 
@@ -301,7 +301,7 @@ def _take_key_name(options: argparse.Namespace, rest: list[str]) -> list[str]:
 
 
 def _keys(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.keys import keys_command
+    from orchestrator.inference.terminal.keys import keys_command
 
     return keys_command(options, console)
 
@@ -347,6 +347,6 @@ def _add_writer_choice(generate: argparse.ArgumentParser) -> None:
 
 
 def _choose_version(options: argparse.Namespace) -> None:
-    from orchestrator.cli.versions import choose_version
+    from orchestrator.club.operate.version_choice import choose_version
 
     choose_version(options)

@@ -42,8 +42,8 @@ def _add_verify(commands: Subcommands) -> None:
 
 
 def _verify(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.verification.command import verify_run
-    from orchestrator.cli.versions import verified_folder
+    from orchestrator.artifacts.verification.verify import verify_run
+    from orchestrator.club.operate.version_choice import verified_folder
     from orchestrator.config.run_config import ConfigError
     from orchestrator.open_run.public_page.check import is_page
 
@@ -56,10 +56,10 @@ def _verify(options: argparse.Namespace, console: Console) -> int:
 
 
 def _verify_page(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.expected_owner import expected_owner
     from orchestrator.config.run_config import ConfigError
     from orchestrator.open_run.contributor.account import stored_account
     from orchestrator.open_run.public_page.check import verify_page
+    from orchestrator.open_run.public_page.expected_owner import expected_owner
 
     if options.version:
         raise ConfigError("--version is for a club, and a public page has no versions. Leave it out.")
@@ -100,9 +100,9 @@ def _add_shares(commands: Subcommands) -> None:
 
 
 def _shares(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.shares.command import show_shares
     from orchestrator.artifacts.shares.division import read_amount
-    from orchestrator.cli.versions import club_versions, share_places
+    from orchestrator.artifacts.shares.shares import show_shares
+    from orchestrator.club.operate.version_choice import club_versions, share_places
 
     amount = None if options.amount is None else read_amount(options.amount, options.decimals)
     return show_shares(

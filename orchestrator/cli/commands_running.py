@@ -39,7 +39,7 @@ def _add_status(commands: Subcommands) -> None:
 
 
 def _status(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.status import show_status
+    from orchestrator.run.operate.status import show_status
 
     return show_status(
         options.run,
@@ -87,7 +87,7 @@ def _take_names(options: argparse.Namespace, rest: list[str]) -> list[str]:
 
 
 def _stop(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.stop import stop_run
+    from orchestrator.run.operate.stop import stop_run
 
     return stop_run(options.run, options.address, console)
 
@@ -98,7 +98,7 @@ def _leave(options: argparse.Namespace, console: Console) -> int:
 
         leave_for_good(options.run, console.print)
         return 0
-    from orchestrator.cli.stop import leave_run
+    from orchestrator.run.operate.stop import leave_run
 
     return leave_run(options.run, options.names, options.address, console)
 
@@ -125,7 +125,7 @@ def _add_remove_voters(commands: Subcommands) -> None:
 
 
 def _remove_voters(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.remove_voters import remove_voters, watch_voters
+    from orchestrator.run.operate.remove_voters import remove_voters, watch_voters
 
     voters = (options.run, options.address, options.names)
     if options.after is None:
@@ -143,7 +143,7 @@ def _add_pardon(commands: Subcommands) -> None:
 
 
 def _pardon(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.pardon import pardon
+    from orchestrator.run.operate.pardon import pardon
 
     return pardon(options.run, options.name, options.address, options.owner, console)
 
@@ -166,6 +166,6 @@ def _add_set(commands: Subcommands) -> None:
 
 
 def _set(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.set_settings import set_settings
+    from orchestrator.run.operate.set_settings import set_settings
 
     return set_settings(options.run, options.set, options.address, options.owner, console, asks=not options.yes)

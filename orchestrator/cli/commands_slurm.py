@@ -32,7 +32,7 @@ def _slurm(commands: Subcommands, options: argparse.Namespace, console: Console)
         from orchestrator.cli.config_commands import slurm_train_command
 
         return slurm_train_command(inner, console)
-    from orchestrator.cli.slurm import host_in_job, join_in_job
+    from orchestrator.cli.commands.slurm import host_in_job, join_in_job
 
     if options.action == "host":
         return host_in_job(inner, options.arguments, console)

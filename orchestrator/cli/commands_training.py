@@ -269,6 +269,6 @@ def _add_tokenize(commands: Subcommands) -> None:
 
 
 def _tokenize(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.tokenize import tokenize_command
+    from orchestrator.run.tokenizing import tokenize_command
 
     return tokenize_command(options, console)

@@ -95,61 +95,61 @@ def _add_club_rules(actions: Subcommands, approve: argparse.ArgumentParser) -> N
 
 
 def _key(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.trustee.command import key_command
+    from orchestrator.artifacts.trustee.actions import key_command
 
     return key_command(options, console)
 
 
 def _run(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.trustee.command import run_command
+    from orchestrator.artifacts.trustee.actions import run_command
 
     return run_command(options, console)
 
 
 def _ask(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.artifacts.trustee.command import ask_command
+    from orchestrator.artifacts.trustee.actions import ask_command
 
     return ask_command(options, console)
 
 
 def _approve(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.club_rules import approve
+    from orchestrator.club.operate.trustee_actions import approve
 
     return approve(options, console)
 
 
 def _join(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.club_rules import join
+    from orchestrator.club.operate.trustee_actions import join
 
     return join(options, console)
 
 
 def _remove(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.club_rules import remove
+    from orchestrator.club.operate.trustee_actions import remove
 
     return remove(options, console)
 
 
 def _rule(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.club_rules import rule
+    from orchestrator.club.operate.trustee_actions import rule
 
     return rule(options, console)
 
 
 def _forget(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.club_rules import forget
+    from orchestrator.club.operate.trustee_actions import forget
 
     return forget(options, console)
 
 
 def _refuse(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.club_rules import refuse
+    from orchestrator.club.operate.trustee_actions import refuse
 
     return refuse(options, console)
 
 
 def _withdraw(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.cli.club_rules import withdraw
+    from orchestrator.club.operate.trustee_actions import withdraw
 
     return withdraw(options, console)
 
@@ -168,7 +168,7 @@ def _add_grant(actions: Subcommands) -> None:
 
 def _grant(options: argparse.Namespace, console: Console) -> int:
     if options.training:
-        from orchestrator.cli.club_rules import grant_for_training
+        from orchestrator.club.operate.trustee_actions import grant_for_training
 
         return grant_for_training(options, console)
     from orchestrator.inference.evaluation.grants import grant_command

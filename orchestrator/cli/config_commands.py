@@ -29,7 +29,7 @@ from tessera.source_process import source_writer
 
 if TYPE_CHECKING:
     from orchestrator.planning.trial.candidates import Candidate
-    from orchestrator.planning.trial.command import TrialOptions
+    from orchestrator.planning.trial.runner import TrialOptions
 
 
 Work = Callable[[RunConfig, argparse.Namespace, Console], int]
@@ -68,7 +68,7 @@ def _check_simulation(config: RunConfig, options: argparse.Namespace) -> None:
 
 
 def _check_slurm(config: RunConfig, options: argparse.Namespace) -> None:
-    from orchestrator.cli.slurm import with_job_cluster
+    from orchestrator.cli.commands.slurm import with_job_cluster
 
     check_run("train", with_job_cluster(config))
 
@@ -113,7 +113,7 @@ def train_command(config: RunConfig, options: argparse.Namespace, console: Conso
 @_with_config(_check_slurm)
 def slurm_train_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Train on the nodes of a Slurm job."""
-    from orchestrator.cli.slurm import train_in_job
+    from orchestrator.cli.commands.slurm import train_in_job
 
     return train_in_job(config, options.command_line, console)
 
@@ -128,7 +128,7 @@ def reference_command(config: RunConfig, options: argparse.Namespace, console: C
 @_with_config(_check_reading)
 def samples_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Show samples of the config's data."""
-    from orchestrator.cli.data import data_command
+    from orchestrator.cli.commands.data import data_command
 
     return data_command(prepared(config, places=()), options, console)
 
@@ -136,7 +136,7 @@ def samples_command(config: RunConfig, options: argparse.Namespace, console: Con
 @_with_config(_check_trial)
 def trial_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Compare the config's settings, and those of each `--candidate`, with exact training."""
-    from orchestrator.planning.trial.command import run_trial
+    from orchestrator.planning.trial.runner import run_trial
 
     chosen, folder, others = _trial_arguments(config, options)
     run_trial(prepared(config, places=()), chosen, folder, console, others)
@@ -146,7 +146,7 @@ def trial_command(config: RunConfig, options: argparse.Namespace, console: Conso
 def _trial_arguments(config: RunConfig, options: argparse.Namespace) -> tuple[TrialOptions, Path, list[Candidate]]:
     """Return a trial's options, its folder and its further candidates. Raises ValueError."""
     from orchestrator.planning.trial.candidates import Candidate, candidate_settings
-    from orchestrator.planning.trial.command import TrialOptions
+    from orchestrator.planning.trial.runner import TrialOptions
 
     chosen = TrialOptions(options.minutes, options.width, options.stages, options.replicas, options.frozen)
     out = options.out or f"{config.telemetry.output}/{config.run_id or 'run'}-trial"
@@ -164,7 +164,7 @@ def _trial_arguments(config: RunConfig, options: argparse.Namespace) -> tuple[Tr
 @_with_config(lambda config, _: with_parts(config))
 def plan_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
     """Show the predicted speed and the best layout."""
-    from orchestrator.planning.command import show_plan
+    from orchestrator.planning.planner import show_plan
     from orchestrator.planning.trial.prices import with_trial
 
     return show_plan(
@@ -204,7 +204,7 @@ def _examine_machine(config: RunConfig, options: argparse.Namespace, console: Co
 
         return show_proof(config.local, as_json=options.json, console=console)
     from orchestrator.club.reachability import check_clubs
-    from orchestrator.run.doctor.command import show_findings
+    from orchestrator.run.doctor.checkup import show_findings
 
     of_clubs = () if options.reach or config.mesh.invitation_dir else check_clubs(config)
     config = prepared(config, places=())

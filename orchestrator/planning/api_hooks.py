@@ -12,7 +12,7 @@ def plan(
     config: RunConfig, participants: str, tokens: float, trial: str, arguments: Sequence[str], given: Collection[str]
 ) -> object:
     """Return the plan as plain values. `given` has the keys of the settings that the user has chosen."""
-    from orchestrator.planning.command import make_plan, plan_json
+    from orchestrator.planning.planner import make_plan, plan_json
     from orchestrator.planning.trial.prices import with_trial
 
     return plain(plan_json(make_plan(with_trial(config, trial), participants, tokens, arguments, given)))

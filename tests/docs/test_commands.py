@@ -28,7 +28,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.run import driver
-from orchestrator.run.reference import command as reference_driver
+from orchestrator.run.reference import driver as reference_driver
 from tessera.registry import in_this_process
 from tests.checkpoint.support.small_checkpoint import save
 from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments, write_texts
@@ -78,8 +78,8 @@ def reader(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(driver.Driver, "run", train)
     monkeypatch.setattr(reference_driver, "run_reference", lambda *_, **__: None)
-    monkeypatch.setattr("orchestrator.cli.export.export_command", find_model)
-    monkeypatch.setattr("orchestrator.cli.generate.generate_command", find_model)
+    monkeypatch.setattr("orchestrator.cli.commands.export.export_command", find_model)
+    monkeypatch.setattr("orchestrator.inference.terminal.generate.generate_command", find_model)
 
 
 def run(command: str) -> None:

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from checkpoint.format.seal import key_name
 from checkpoint.load import load_keys, load_manifest
 from checkpoint.sealing.charter import machine_code
-from orchestrator.cli import club_rules
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.version_results import checkpoint_of
+from orchestrator.club.operate import trustee_actions as club_rules
 from orchestrator.club.people.governance import Governance
 from tests.worlds.life.player import Player
 from tests.worlds.life.story import Chapter, Life, Plan

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from orchestrator.cli.arguments import parse_arguments
-from orchestrator.cli.joining.command import join_command
-from orchestrator.cli.joining.host import host_command
+from orchestrator.cli.commands.join import join_command
 from orchestrator.cli.main import main
+from orchestrator.club.commands.host import host_command
 from orchestrator.club.host import HostCommand, HostOptions, training_of
 from orchestrator.club.host_config import host_config, remembered_for
 from orchestrator.config.run_config import ConfigError
@@ -39,7 +39,7 @@ def test_one_word_starts_everybody_and_the_next_version_keeps_what_is_not_named_
     with club() as player:
         world = player.world
         olga, ada, bo = player.members
-        monkeypatch.setattr("orchestrator.cli.joining.hosted_join.ThisMachine", lambda line: world.system)
+        monkeypatch.setattr("orchestrator.club.operate.hosted_join.ThisMachine", lambda line: world.system)
         first = olga.command
         world.type(olga, hosts(player, "--continue", "data.source=garden.txt", "optimizer.lr=0.002"))
         player.answering = 2

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from checkpoint.sealing.charter import machine_code
-from orchestrator.cli.joining.owner import revoke
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.versions.contributions import Contributions
+from orchestrator.run.operate.owner import revoke
 from tests.integration.club_world import (
     admit,
     approve,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.artifacts.export.places import find_checkpoint
-from orchestrator.cli.joining.host import host_command
+from orchestrator.club.commands.host import host_command
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.founding.joining import approve_founding

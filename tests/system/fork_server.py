@@ -37,8 +37,13 @@ COMMANDS = "TESSERA_FORKS_COMMANDS"
 """With this environment variable, every `python -m orchestrator...` is forked, also one that another command starts."""
 MODULES = (
     *CONTROL_MODULES,
-    *("actors.participant.process", "orchestrator.cli.main", "orchestrator.cli.club_rules", "orchestrator.run.driver"),
-    *("orchestrator.cli.joining.command", "orchestrator.cli.joining.host", "orchestrator.cli.joining.hosted_join"),
+    *(
+        "actors.participant.process",
+        "orchestrator.cli.main",
+        "orchestrator.club.operate.trustee_actions",
+        "orchestrator.run.driver",
+    ),
+    *("orchestrator.cli.commands.join", "orchestrator.club.commands.host", "orchestrator.club.operate.hosted_join"),
     *("fsspec", "pyarrow", "pydantic.v1", "wandb", "tests.sharding.support.audit"),
 )
 READY = b"ready\n"

@@ -2,8 +2,8 @@
 
 import sys
 
-from orchestrator.cli import stop
 from orchestrator.cli.main import main
+from orchestrator.run.operate import stop
 
 if __name__ == "__main__":
     stop.POLL_S = 4.0

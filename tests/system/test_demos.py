@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.demos import janitor, open_demo
 from orchestrator.environment.installation.import_path import PACKAGES, ROOT
+from orchestrator.open_run.demo import janitor, open_demo
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 

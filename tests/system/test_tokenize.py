@@ -26,7 +26,8 @@ from tests.system.conftest import HANGS_S, ROOT, Cluster, wait_for
 pytestmark = pytest.mark.system
 SMALL_SHARDS = """
 import functools, sys
-from orchestrator.cli import main, tokenize
+from orchestrator.cli import main
+from orchestrator.run import tokenizing as tokenize
 tokenize.write_shards = functools.partial(tokenize.write_shards, shard_tokens=2048)
 sys.exit(main.main(sys.argv[1:]))
 """

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rich.console import Console
 
-from orchestrator.run.doctor.command import show_findings
+from orchestrator.run.doctor.checkup import show_findings
 from orchestrator.run.joining.ticket_config import greeter, is_renewed, joining_config, known_addresses, prepare
 from orchestrator.run.participants.tickets import Ticket
 from sharding.parts import find_part

@@ -18,7 +18,7 @@ from rich.console import Console
 from actors.interface.config import MeshConfig
 from checkpoint.storage.folder_watch import FolderWatch
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.doctor.command import check_before_hosting, check_before_joining, show_connection
+from orchestrator.run.doctor.checkup import check_before_hosting, check_before_joining, show_connection
 from orchestrator.run.doctor.greeting import Greeter, check_reachable
 from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN
 from orchestrator.run.joining.clock import CLOCK, Clock, repeating

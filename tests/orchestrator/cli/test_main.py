@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from ray.exceptions import RayTaskError
 
-from orchestrator.cli import checkpoints
+from orchestrator.artifacts import checkpoint_list as checkpoints
 from orchestrator.cli.arguments import argument_parser
 from orchestrator.cli.main import main
 from orchestrator.cli.overview import subcommands
@@ -86,7 +86,7 @@ def test_python_m_orchestrator_calls_itself_tessera() -> None:
 def test_the_old_name_of_a_command_works_with_its_flags_and_a_warning(capsys, monkeypatch) -> None:
     calls = []
     monkeypatch.setattr(
-        "orchestrator.cli.remove_voters.remove_voters",
+        "orchestrator.run.operate.remove_voters.remove_voters",
         lambda *given, assume_yes, console: calls.append((*given, assume_yes)) or 0,
     )
     assert main(["drop", "some-run", "ann", "--owner", "keys", "--yes", "--address", "auto"]) == 0

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import pytest
 
 from actors.interface.status import AwaitedStatus, RunPhase
-from orchestrator.cli import stop
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.progress_note import ProgressNotes
 from orchestrator.club.folder.stored_state import mark_finished
 from orchestrator.config.run_config import RunConfig
+from orchestrator.run.operate import stop
 from tests.orchestrator.club.login_nodes import advised
 from tests.orchestrator.telemetry.runs import status as mesh_status
 from tests.releases.labs import LOSSES, RELAY, site_folder

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.config.loading import load
-from orchestrator.planning.command import make_plan, plan_json
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
+from orchestrator.planning.planner import make_plan, plan_json
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.planned_step import allreduce_s

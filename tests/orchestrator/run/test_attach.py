@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from orchestrator.cli.status import missing_without_driver
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.open_run import door_and_page as door
@@ -20,6 +19,7 @@ from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.orphans import command_settings, orphaned_run
 from orchestrator.run.local.ray_job import DESCRIPTION, job_exit_code
 from orchestrator.run.local.run_claim import claimed_run
+from orchestrator.run.operate.status import missing_without_driver
 from tests.orchestrator.open_run.public_page.open_run import SETTINGS, OpenRun
 from tests.orchestrator.run.test_driver import Participant, Scene, raises
 

@@ -10,13 +10,13 @@ import pytest
 
 from actors.interface.status import MeshStatus, RunPhase
 from actors.transport.security.identity import Owner
-from orchestrator.cli import set_settings as command
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.averaging_advice import _advice
 from orchestrator.run.control.kept_changes import ChangeJournal, ChangeKeeper, signed_order
 from orchestrator.run.control.setting_orders import given_values
+from orchestrator.run.operate import set_settings as command
 from sharding.plan.steering import Change, History
 from tests.orchestrator.config.resolved import load_resolved
 

@@ -12,7 +12,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.averaging_advice import AveragingWatch, expected_slow_averaging
-from orchestrator.run.reference.command import _commit_record
+from orchestrator.run.reference.driver import _commit_record
 from orchestrator.run.reference.routes import recorded_routes, regular_routes
 from orchestrator.run.reference.training import ReferenceStep
 

@@ -14,11 +14,10 @@ from actors.interface.status import RunPhase, VoteStatus
 from actors.steps.consensus.membership_messages import removal_text
 from actors.transport.security.identity import Owner, authority_id
 from actors.transport.security.vouchers import Delegate
-from orchestrator.cli import remove_voters
-from orchestrator.cli.joining import ticket
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.operate import remove_voters, ticket
 from orchestrator.run.participants import voter_removal
 from orchestrator.run.participants.voter_removal import UnattendedRemoval, removal_by_setting
 from tests.orchestrator.telemetry.runs import participants, status

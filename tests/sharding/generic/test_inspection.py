@@ -15,7 +15,7 @@ from benchmarks.families.equality import IDS, relative_error
 from benchmarks.families.tiny_models import tiny_config
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.planning.command import make_plan, plan_json
+from orchestrator.planning.planner import make_plan, plan_json
 from orchestrator.run.joining.packages import install_needed
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.pretrained_start import pinned, start_lines

@@ -13,7 +13,7 @@ import pytest
 from orchestrator.planning.trial.scale import FEWEST_IDS
 from tests.orchestrator.data.chat.models import model_folder
 from tests.orchestrator.planning.trial.configs import CONFIG, DATA, TEXT
-from tests.orchestrator.planning.trial.test_command import few_steps
+from tests.orchestrator.planning.trial.test_runner import few_steps
 from tests.sharding.pretrained.models import save_model
 from tests.system.conftest import SMALL
 

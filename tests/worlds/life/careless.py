@@ -19,18 +19,18 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
 from checkpoint.load import load_manifest
 from checkpoint.sealing.charter import machine_code
-from orchestrator.cli import club_rules
-from orchestrator.cli.joining.owner import revoke
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.host_record import FILE
 from orchestrator.club.formats.versions import Phase
 from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.ordering import next_entry
 from orchestrator.club.log.state import ClubState
+from orchestrator.club.operate import trustee_actions as club_rules
 from orchestrator.club.people.consents import open_questions
 from orchestrator.club.people.governance import RESTORED, Governance, Question
 from orchestrator.club.people.leaving import leave_for_good
 from orchestrator.club.versions.contributions import Contributions
+from orchestrator.run.operate.owner import revoke
 from tests.worlds.life.exports import Export
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import DAY_S, Player

@@ -10,15 +10,15 @@ from functools import partial
 
 from rich.console import Console
 
-from orchestrator.cli.joining.host import host_command
-from orchestrator.cli.joining.hosted_join import join_hosted
-from orchestrator.cli.joining.join import How
-from orchestrator.cli.joining.ticket import print_ticket
+from orchestrator.club.commands.host import host_command
 from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.operate.hosted_join import join_hosted
 from orchestrator.club.people.governance import Governance
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.ticket_config import is_renewed
+from orchestrator.run.operate.join import How
+from orchestrator.run.operate.ticket import print_ticket
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testing.home import Condition
 from tests.worlds.life.machine import CLUB, Machine

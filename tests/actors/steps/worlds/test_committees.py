@@ -17,7 +17,7 @@ from actors.steps.consensus.proof import Proof
 from actors.steps.shared import events
 from actors.steps.shared.effects import DecisionTaken, Send
 from orchestrator.artifacts.verification.proven_run import DecisionChain
-from orchestrator.cli.remove_voters import lost_voters
+from orchestrator.run.operate.remove_voters import lost_voters
 from orchestrator.telemetry.terminal.mesh_map import vote_lines
 from orchestrator.testing.faults import WorldFault
 from tests.effort import by_effort

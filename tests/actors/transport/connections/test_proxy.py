@@ -18,8 +18,8 @@ from actors.transport.security.identity import Identity, Owner
 from actors.transport.tunnel import speed
 from actors.transport.tunnel.server import TunnelServer
 from actors.transport.wire.schema import Lane
-from orchestrator.cli.joining import founding
 from orchestrator.cli.main import main
+from orchestrator.club.operate import host_arguments as founding
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.doctor.finding import Level

@@ -17,7 +17,7 @@ from checkpoint.format.seal import SealTerms
 from checkpoint.retention import clean_up_run
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.export import asking
-from orchestrator.artifacts.trustee import command
+from orchestrator.artifacts.trustee import actions as command
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder

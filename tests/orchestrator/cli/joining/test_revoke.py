@@ -15,10 +15,10 @@ from actors.membership.state.statements import Revocation, StatementSigner
 from actors.participant.storage.state_dir import DOOR
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Owner
-from orchestrator.cli.joining import owner as module
 from orchestrator.cli.main import main
 from orchestrator.open_run.admission.door import Applicant, DoorState, Entry
 from orchestrator.open_run.admission.files import DoorFiles
+from orchestrator.run.operate import owner as module
 from tests.actors.transport.helpers import RUN, invite
 
 

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from orchestrator.cli.joining import command
+from orchestrator.cli.commands import join as command
 from orchestrator.cli.main import main
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.run.joining import background

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from actors.participant.storage.state_dir import joined_folder
-from orchestrator.cli.joining import command
+from orchestrator.cli.commands import join as command
 from orchestrator.cli.main import main
 from orchestrator.run.joining import background, ticket_file
 from tests.releases.conftest import FOLDER

@@ -24,8 +24,8 @@ from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.inference.evaluation.command import evaluate
 from orchestrator.inference.evaluation.grants import read_grant
+from orchestrator.inference.evaluation.runner import evaluate
 from orchestrator.inference.evaluation.targets import served_target
 from orchestrator.inference.gateway.vocabulary import Vocabulary
 from tests.actors.inference.serving.engine_world import EngineWorld

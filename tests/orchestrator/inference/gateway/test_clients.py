@@ -20,7 +20,7 @@ from langchain_openai import ChatOpenAI, OpenAI
 from actors.inference.serving.grants import ScoreRules
 from orchestrator.artifacts.export.generation import TextModel
 from orchestrator.cli.arguments import parse_arguments
-from orchestrator.cli.sampling_flags import given_sampling
+from orchestrator.inference.commands.generate import given_sampling
 from orchestrator.inference.gateway.vocabulary import Vocabulary, sampling_defaults
 from sharding.config import ModelConfig
 from sharding.generation.grammars import Constraint, grammar_tokenizer

@@ -8,7 +8,6 @@ import pytest
 from actors.interface.status import ContributorStatus, RunPhase
 from actors.participant.storage.state_dir import owner_folder
 from actors.transport.connections.messages import PROTOCOL
-from orchestrator.cli.joining.public_line import print_public_line
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.open_run.admission import preflight
@@ -17,6 +16,7 @@ from orchestrator.open_run.admission.door import Admitted, Applicant, Door, Door
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.messages import Request
 from orchestrator.open_run.admission.service import DoorService
+from orchestrator.open_run.operate.public_line import print_public_line
 from orchestrator.open_run.public_page.credit import Leaderboard
 from tests.orchestrator.open_run.admission.test_service import OPEN, line_of, status_of
 from tests.ports import free_ports

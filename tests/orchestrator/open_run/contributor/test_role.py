@@ -17,14 +17,13 @@ from actors.participant.storage.state_dir import delete_owner, joined_folder, jo
 from actors.steps.consensus.contributors import is_contributor_ticket
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
-from orchestrator.cli.joining import contributor as command
-from orchestrator.cli.joining.command import JOINED_RUN
-from orchestrator.cli.joining.join import How
+from orchestrator.cli.commands.join import JOINED_RUN
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.admission.client import DoorClient
 from orchestrator.open_run.admission.messages import Answer
+from orchestrator.open_run.contributor import joining as command
 from orchestrator.open_run.contributor import minimums
 from orchestrator.open_run.contributor.account import own_account
 from orchestrator.open_run.contributor.display import Standing
@@ -35,6 +34,7 @@ from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN, Waiti
 from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.last_join import last_join, remember_join
 from orchestrator.run.joining.role import RunEnded
+from orchestrator.run.operate.join import How
 from tests.orchestrator.open_run.admission.test_service import client_of, config, line_of, opened, own_state  # noqa: F401
 
 FINISHED = RunEnded("finished")

@@ -14,7 +14,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.doctor import device_proof
-from orchestrator.run.doctor.command import check_before_joining
+from orchestrator.run.doctor.checkup import check_before_joining
 from orchestrator.run.doctor.trial_result import TrialResult
 from sharding.local_config import LocalConfig
 

@@ -144,7 +144,7 @@ def test_a_proxy_is_named_without_its_password_and_one_that_cannot_be_used_is_a_
 def test_the_command_prints_json_and_fails_on_a_problem(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("orchestrator.run.doctor.command.check_participant", lambda address: [unreachable(address)])
+    monkeypatch.setattr("orchestrator.run.doctor.checkup.check_participant", lambda address: [unreachable(address)])
     assert main(["doctor", "--json", "--reach", "192.0.2.1:7000"]) == 1
     found = json.loads(capsys.readouterr().out)
     assert found[-1] == {"about": "192.0.2.1:7000", "level": "problem", "text": "no answer", "remedy": "Wait"}

@@ -12,7 +12,6 @@ import pytest
 from actors.limits.allowance import LEAVE, PAUSE
 from actors.participant.storage.state_dir import joined_folder, joined_folders
 from checkpoint.storage import file_lock
-from orchestrator.cli.stop import leave_run
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.contributor import cards
@@ -21,6 +20,7 @@ from orchestrator.run.joining.background import pause
 from orchestrator.run.local import active_runs, run_claim, shared_home
 from orchestrator.run.local.active_runs import ActiveRun, find_run
 from orchestrator.run.local.join_lock import PLACE, only_join, running_join
+from orchestrator.run.operate.stop import leave_run
 from tests.orchestrator.open_run.admission.test_service import own_state  # noqa: F401
 from tests.orchestrator.open_run.contributor.test_role import FINISHED, identity_in
 from tests.orchestrator.run.joining.test_real_size import Pc, door_of, own_machine  # noqa: F401

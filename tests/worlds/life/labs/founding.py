@@ -11,7 +11,7 @@ from pathlib import Path
 
 import yaml
 
-from orchestrator.cli.joining.host import host_command
+from orchestrator.club.commands.host import host_command
 from orchestrator.club.folder.stored_state import approved_terms
 from orchestrator.club.formats.approval import approval_code
 from orchestrator.club.founding.joining import approve_founding, declare_lab

@@ -12,9 +12,9 @@ from actors.interface.config import MeshConfig
 from actors.interface.spec import STATES
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import state_folder
-from orchestrator.cli.joining.host import host_command, join_without_ticket
 from orchestrator.club import runner
 from orchestrator.club.backup import restore_backup
+from orchestrator.club.commands.host import host_command, join_without_ticket
 from orchestrator.club.folder.lab_seats import idle_before_run
 from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
 from orchestrator.run.joining.ticket_config import is_renewed

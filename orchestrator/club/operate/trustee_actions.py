@@ -9,7 +9,7 @@ from collections.abc import Callable
 from rich.console import Console
 
 from checkpoint.sealing.charter import Charter
-from orchestrator.artifacts.trustee.command import approve_command, plain_printer
+from orchestrator.artifacts.trustee.actions import approve_command, plain_printer
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed
 from orchestrator.club.folder.wanted_scores import standing_grant

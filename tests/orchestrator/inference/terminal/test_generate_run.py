@@ -8,12 +8,12 @@ import io
 import pytest
 
 from orchestrator.cli.arguments import parse_arguments
-from orchestrator.cli.generate_run import write_answer
 from orchestrator.cli.main import main
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.inference.gateway.vocabulary import Vocabulary
+from orchestrator.inference.terminal.generate_run import write_answer
 from tests.orchestrator.inference.gateway.support import Stages
 
 

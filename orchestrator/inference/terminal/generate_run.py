@@ -14,10 +14,10 @@ from rich.console import Console
 
 from actors.inference.serving.requests import Finish, RefusedError, ServedModel
 from orchestrator.artifacts.export.text_stream import without_control_codes
-from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.environment.output.standard_streams import has_reader, standard_input
+from orchestrator.inference.commands.generate import given_sampling
 from orchestrator.inference.gateway.answers import pieces_of, requests_of
 from orchestrator.inference.gateway.bodies import Body, ChatBody, CompletionBody, Turn
 from orchestrator.inference.gateway.vocabulary import Vocabulary

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from rich.console import Console
 
 from actors.transport.connections.proxy import use_proxy
-from orchestrator.cli.joining.join import How
 from orchestrator.open_run.admission.client import DoorClient, exchange_over_tcp
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.contributor.account import own_account, stored_account
@@ -29,6 +28,7 @@ from orchestrator.open_run.contributor.system import ContributorMachine, Contrib
 from orchestrator.run.joining.background import Waiting, service_unit, start_in_background
 from orchestrator.run.joining.runner import join_checked
 from orchestrator.run.local.join_lock import TakenElsewhereError, present_joins
+from orchestrator.run.operate.join import How
 
 STOPPED = 130
 

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from rich.console import Console
 
-from orchestrator.cli.joining.join import How
 from orchestrator.club import runner
 from orchestrator.club.backup import remember_command
 from orchestrator.club.system import CommandSystem
@@ -15,6 +14,7 @@ from orchestrator.club.this_machine import ThisMachine
 from orchestrator.run.joining.background import service_unit, start_in_background
 from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import only_join
+from orchestrator.run.operate.join import How
 from orchestrator.run.participants.tickets import Ticket
 
 

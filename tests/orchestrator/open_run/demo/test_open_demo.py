@@ -16,14 +16,14 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from orchestrator.cli.demos import janitor, open_demo
-from orchestrator.cli.demos.machines import Lab, Machine, free_ports
-from orchestrator.cli.demos.open_comparison import Traffic, comparison, exact_traffic
-from orchestrator.cli.demos.open_config import CONFIG, exact_control, load_open_demo
-from orchestrator.cli.demos.page_server import served
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_settings, as_yaml, load
 from orchestrator.environment.output.console import PlainConsole
+from orchestrator.open_run.demo import janitor, open_demo
+from orchestrator.open_run.demo.comparison import Traffic, comparison, exact_traffic
+from orchestrator.open_run.demo.config import CONFIG, exact_control, load_open_demo
+from orchestrator.open_run.demo.machines import Lab, Machine, free_ports
+from orchestrator.open_run.demo.page_server import served
 from orchestrator.open_run.public_page.summary import Joining, Row, Stage, Summary
 
 SLEEP = "import time; time.sleep(600)"
@@ -62,7 +62,7 @@ def test_the_demo_trains_on_english_unless_that_is_missing_or_the_user_has_a_tex
     assert load_open_demo([]).data.source == "example:speeches"
     own = load_open_demo(["data.source=my-texts/"])
     assert (own.data.tokenizer, own.public.data) == ("bytes", "")
-    monkeypatch.setattr("orchestrator.cli.demos.open_config.PACKAGE", "not_installed")
+    monkeypatch.setattr("orchestrator.open_run.demo.config.PACKAGE", "not_installed")
     assert load_open_demo([]).data.source == "stdlib"
 
 
@@ -154,8 +154,8 @@ def test_a_killed_demo_leaves_no_process_and_no_folder_and_spares_others(tmp_pat
     code = f"""
 import subprocess, sys, time
 from pathlib import Path
-from orchestrator.cli.demos.janitor import swept_folder
-from orchestrator.cli.demos.machines import Machine
+from orchestrator.open_run.demo.janitor import swept_folder
+from orchestrator.open_run.demo.machines import Machine
 with swept_folder() as folder:
     Machine(folder / "Ada", Path(sys.argv[1])).start("sleep", ["-c", {SLEEP!r}])
     print(folder, flush=True)

@@ -95,7 +95,7 @@ def _show_stored(run_id: str, via: str, *, as_json: bool, watch: bool, console: 
     """Show what a member's folder knows of a club whose participant is out of reach; return whether there is one."""
     if not joined_folders(run_id):
         return False
-    from orchestrator.cli.stored_status import stored_status
+    from orchestrator.club.operate.stored_status import stored_status
 
     shown = None
     with contextlib.suppress(KeyboardInterrupt):

@@ -7,8 +7,8 @@ import dataclasses
 import pytest
 
 from actors.interface.status import VoteStatus
-from orchestrator.cli.remove_voters import lost_voters
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.operate.remove_voters import lost_voters
 from tests.orchestrator.telemetry.runs import participants, status
 
 VOTES = tuple(VoteStatus(name, f"peer-{name}", 3, lost) for name, lost in (("ada", ""), ("ben", "cannot be reached")))

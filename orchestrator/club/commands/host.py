@@ -11,17 +11,17 @@ from pathlib import Path
 
 from rich.console import Console
 
-from orchestrator.cli.joining.founding import found_command, founds, labs_defaults, with_founding_options
 from orchestrator.club import runner
 from orchestrator.club.founding.taking_over import take_over_cuts
 from orchestrator.club.host import HostOptions, training_of
 from orchestrator.club.host_config import host_config, other_clubs, remembered_for, settings_in, taken_over_id
+from orchestrator.club.operate.host_arguments import found_command, founds, labs_defaults, with_founding_options
 from orchestrator.club.succession import inherited_club, take_over
 from orchestrator.club.system import CommandSystem
 from orchestrator.club.this_machine import ThisMachine
 from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.doctor.command import warn_of_unused_proxies
+from orchestrator.run.doctor.checkup import warn_of_unused_proxies
 from orchestrator.run.joining.background import service_unit
 from tessera import runs
 from tessera.dry_run import check_run

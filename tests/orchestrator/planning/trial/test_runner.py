@@ -16,7 +16,8 @@ import torch
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.planning.trial import command, training, tuning
+from orchestrator.planning.trial import runner as command
+from orchestrator.planning.trial import training, tuning
 from orchestrator.planning.trial.arms import Arm, Role
 from orchestrator.planning.trial.candidates import Candidate
 from orchestrator.planning.trial.scale import scale_of

@@ -10,7 +10,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from orchestrator.cli.demos.machines import LOOPBACK
+from orchestrator.open_run.demo.machines import LOOPBACK
 
 
 class _QuietHandler(SimpleHTTPRequestHandler):

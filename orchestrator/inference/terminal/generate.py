@@ -11,8 +11,8 @@ from rich.console import Console
 from orchestrator.artifacts.export.generation import TextModel, load_model, load_pretrained
 from orchestrator.artifacts.export.saved_model import SavedModel, with_saved_model
 from orchestrator.artifacts.export.text_stream import text_pieces, without_control_codes
-from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.environment.output.standard_streams import has_reader, standard_input
+from orchestrator.inference.commands.generate import given_sampling
 from orchestrator.inference.serving.served_config import is_model
 from sharding.model.sampling import Sampling
 from sharding.pretrained.adapters import is_adapter_source

@@ -9,9 +9,9 @@ import pytest
 from prompt_toolkit.application import create_app_session
 from prompt_toolkit.input import create_pipe_input
 
-from orchestrator.cli.chat import converse
 from orchestrator.cli.main import main
 from orchestrator.environment.output.console import PlainConsole
+from orchestrator.inference.terminal.chat import converse
 from tests.releases.clubs import unpack_club
 
 

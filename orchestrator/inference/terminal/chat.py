@@ -14,14 +14,14 @@ from rich.console import Console
 
 from actors.inference.serving.requests import RefusedError
 from orchestrator.artifacts.export.text_stream import text_pieces, without_control_codes
-from orchestrator.cli.chat_input import questions
-from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.config.run_config import ConfigError
+from orchestrator.inference.commands.generate import given_sampling
 from orchestrator.inference.gateway.answers import pieces_of, requests_of
 from orchestrator.inference.gateway.bodies import ChatBody, Turn
 from orchestrator.inference.gateway.choices import Choice
 from orchestrator.inference.gateway.long_chats import left_out_note, newest_turns, prompt_room, shortened
+from orchestrator.inference.terminal.chat_input import questions
 from orchestrator.run.control.run_connection import connect
 
 HELP = (
@@ -94,7 +94,7 @@ def _reply(answer: Answer, turns: Turns, console: Console) -> tuple[str, bool]:
 
 def _local(options: argparse.Namespace) -> Answer:
     from orchestrator.artifacts.export.generation import DEFAULT_TOKENS
-    from orchestrator.cli.generate import chosen_model, ending_note
+    from orchestrator.inference.terminal.generate import chosen_model, ending_note
     from sharding.model.sampling import Sampling
 
     model = chosen_model(options)

@@ -14,11 +14,11 @@ import ray.util
 from rich.console import Console
 
 from actors.interface.status import MeshStatus, RunPhase
-from orchestrator.cli import status
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.stream import OutputStream
 from orchestrator.run.control.run_connection import RunConnection
+from orchestrator.run.operate import status
 
 
 def watch(monkeypatch: pytest.MonkeyPatch, *phases: RunPhase, console: Console | None = None) -> int:

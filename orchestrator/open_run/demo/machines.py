@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from orchestrator.cli.demos.janitor import STATE
+from orchestrator.open_run.demo.janitor import STATE
 from orchestrator.run.local.local_cluster import cluster_environment, worker_python_path
 from orchestrator.run.local.ray_privacy import private_environment
 

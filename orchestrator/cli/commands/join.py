@@ -11,15 +11,15 @@ import re
 from rich.console import Console
 
 from actors.participant.storage.state_dir import joined_folders
-from orchestrator.cli.joining.join import How, join_run
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.suggestions import quoted
 from orchestrator.open_run.admission.line import PublicLine, is_public_line
-from orchestrator.run.doctor.command import warn_of_unused_proxies
+from orchestrator.run.doctor.checkup import warn_of_unused_proxies
 from orchestrator.run.joining.background import STARTED_AGAIN
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.joining.ticket_file import TICKET_FILE, read_ticket, without_secret
 from orchestrator.run.local.join_lock import TakenElsewhereError
+from orchestrator.run.operate.join import How, join_run
 from orchestrator.run.participants.tickets import Ticket, is_ticket
 
 JOINED_RUN = "TESSERA_JOINED_RUN"
@@ -32,7 +32,7 @@ def join_command(options: argparse.Namespace, console: Console) -> int:
     given = dict(setting.partition("=")[::2] for setting in (options.ticket or "", *options.set))
     warn_of_unused_proxies(given.get("mesh.proxy", ""))
     if getattr(options, "approve", "") or getattr(options, "code", ""):
-        from orchestrator.cli.joining.founding import approve_command
+        from orchestrator.club.operate.host_arguments import approve_command
 
         return approve_command(options, console)
     try:
@@ -57,7 +57,7 @@ def _join(options: argparse.Namespace, console: Console) -> int:
     account = getattr(options, "account", "")
     ticket_file = getattr(options, "ticket_file", "")
     if getattr(options, "sites", ""):
-        from orchestrator.cli.joining.founding import declare_command
+        from orchestrator.club.operate.host_arguments import declare_command
 
         return declare_command(options, settings, console)
     if ticket_file:
@@ -78,14 +78,14 @@ def _join(options: argparse.Namespace, console: Console) -> int:
         from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
 
         if (folder := hosting_labs_folder(text)) is not None:
-            from orchestrator.cli.joining.host import join_without_ticket, refuse_guests_flags
+            from orchestrator.club.commands.host import join_without_ticket, refuse_guests_flags
 
             refuse_guests_flags(options, folder)
             continues = getattr(options, "continues", False)
             return join_without_ticket(folder, settings, options.command_line, console, continues=continues)
         text, settings = remembered_join(text, settings)
     if is_public_line(text):
-        from orchestrator.cli.joining.contributor import contribute
+        from orchestrator.open_run.contributor.joining import contribute
 
         line = PublicLine.decode(text)
         if stray := next((word for word in settings if "=" not in word), ""):
@@ -102,7 +102,7 @@ def _join(options: argparse.Namespace, console: Console) -> int:
     with contextlib.suppress(OSError):
         without_secret(options.ticket)  # stored now, since the disk may be full when this command starts itself again
     if ticket.is_hosted:
-        from orchestrator.cli.joining.hosted_join import join_hosted
+        from orchestrator.club.operate.hosted_join import join_hosted
 
         continues = getattr(options, "continues", False)
         return join_hosted(ticket, settings, how, public, console, options.allow_block, continues=continues)

@@ -14,9 +14,9 @@ import pytest
 
 from actors.interface.status import Event, RunPhase
 from actors.run_events.run_end import RunStopping
-from orchestrator.cli import stop
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.local.join_lock import LOCK, only_join
+from orchestrator.run.operate import stop
 
 
 def test_it_waits_for_those_that_write_the_last_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:

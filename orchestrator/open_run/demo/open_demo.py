@@ -17,14 +17,14 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from orchestrator.cli.demos.janitor import STATE, VISITOR, swept_folder
-from orchestrator.cli.demos.machines import TESSERA, Command, Lab, Machine
-from orchestrator.cli.demos.open_comparison import comparison
-from orchestrator.cli.demos.open_config import exact_control
-from orchestrator.cli.demos.page_server import served
 from orchestrator.config.loading import as_settings, as_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.corpus.speeches import PACKAGE, REQUIREMENT
+from orchestrator.open_run.demo.comparison import comparison
+from orchestrator.open_run.demo.config import exact_control
+from orchestrator.open_run.demo.janitor import STATE, VISITOR, swept_folder
+from orchestrator.open_run.demo.machines import TESSERA, Command, Lab, Machine
+from orchestrator.open_run.demo.page_server import served
 from orchestrator.open_run.public_page.folder import SUMMARY
 from orchestrator.open_run.public_page.health import read_summary
 from orchestrator.open_run.public_page.summary import Summary

@@ -2,7 +2,7 @@
 
 The janitor is a process in a session of its own, which begins its work when its standard input closes.
 
-    python -m orchestrator.cli.demos.janitor FOLDER
+    python -m orchestrator.open_run.demo.janitor FOLDER
 """
 
 from __future__ import annotations
