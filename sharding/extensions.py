@@ -42,7 +42,10 @@ class Hook(Generic[T]):
     package: str
     """The package whose folders are searched. Deeper folders are not."""
     module: str
-    """The file in an extension's folder, without `.py`. Hooks that are needed at the same time share one."""
+    """The file in an extension's folder, without `.py`. Hooks that are needed at the same time share one.
+
+    `commands.*` stands for all files in its folder `commands`.
+    """
     name: str
     """The function or constant in that file. An extension leaves out those that it does not need."""
 
@@ -63,5 +66,7 @@ class Hook(Generic[T]):
 @cache
 def _modules(package: str, module: str) -> tuple[ModuleType, ...]:
     (root,) = import_module(package).__path__
-    folders = sorted(path.parent.name for path in Path(root).glob(f"*/{module}.py"))
-    return tuple(import_module(f"{package}.{folder}.{module}") for folder in folders)
+    files = Path(root).glob(f"*/{module.replace('.', '/')}.py")
+    # A leading dot or underscore marks an `__init__`, or a file that an editor or an archiver has left behind.
+    names = sorted(file.relative_to(root).with_suffix("").parts for file in files if file.name[0] not in "._")
+    return tuple(import_module(".".join([package, *parts])) for parts in names)

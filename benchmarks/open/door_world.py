@@ -50,7 +50,7 @@ from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run
 from orchestrator.run.joining.ticket_config import joining_config
-from orchestrator.run.operate.join import How
+from orchestrator.run.operate.join import LaunchMode
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testing.home import DOWN, Home
 from orchestrator.testing.kernel import Kernel
@@ -288,7 +288,7 @@ class DoorWorld:
                 text, settings = arguments()
                 line = PublicLine.decode(text)
                 try:
-                    contribute(line, person.name, "", settings, How.HERE, console, "", system, self._exchange)
+                    contribute(line, person.name, "", settings, LaunchMode.HERE, console, "", system, self._exchange)
                     return
                 except StartsAgain:
                     Program.current().is_restarted = True

@@ -1,4 +1,4 @@
-"""`tessera checkpoints`: lists the checkpoints in a store, and what is wrong with the unusable ones."""
+"""Lists the checkpoints in a store, and what is wrong with the unusable ones."""
 
 from __future__ import annotations
 

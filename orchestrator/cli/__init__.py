@@ -1,6 +1,9 @@
 """The `tessera` command.
 
-The modules `commands_*` declare the subcommands by topic, each with its arguments beside its handler. Every start
-imports them, also for `--help`. So a handler imports the module that does the work only when it is called. That also
-keeps Ray from being imported before its token is set.
+Each command is a module in a folder `commands`, here or in an extension, with its flags, help, examples and handler.
+`arguments.py` finds those modules, so nothing has to be registered. Only they read a command's options: the code that
+does the work takes typed arguments, and never imports a command.
+
+Every start imports all of these modules, also for `--help` and for a shell's completion. So a handler imports what it
+needs when it is called. That also keeps Ray from being imported before its token is set.
 """

@@ -8,18 +8,14 @@ import shlex
 import sys
 from collections.abc import Sequence
 
-from rich.console import Console
-
 from actors.interface.errors import problem
-from orchestrator.cli.arguments import argument_parser, handler_of, parse_arguments
+from orchestrator.cli.arguments import argument_parser, parse_arguments
 from orchestrator.cli.completion import complete
+from orchestrator.cli.declaring import Handler
 from orchestrator.cli.path_arguments import named_paths, replace_file_urls
 from orchestrator.environment.output.standard_streams import standard_console
 from orchestrator.run.participants.pasted_ticket import packed_tickets, with_clean_ticket
 from orchestrator.run.participants.secret_arguments import with_piped_tickets
-
-RENAMED = {"drop": "remove-voters"}
-"""Subcommands of earlier versions -> their names. An old name works, with a warning."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -30,12 +26,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if "_ARGCOMPLETE" in os.environ:  # set by a shell that asks for completions
         complete(argument_parser())
     given = list(sys.argv[1:] if arguments is None else arguments)
-    options = argparse.Namespace()
+    options = argparse.Namespace(paths=())
     with standard_console() as console:
         try:
-            if given and given[0] in RENAMED:
-                sys.stderr.write(f"tessera: warning: `{given[0]}` is now called `tessera {RENAMED[given[0]]}`.\n")
-                given[0] = RENAMED[given[0]]
             if given[:3] == ["join", "tessera", "join"]:  # the page's whole command was pasted after a typed one
                 del given[1:3]
             if given[:1] in (["join"], ["doctor"]):
@@ -46,7 +39,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 sys.stderr.write("tessera: A ticket is for `tessera join` or `tessera doctor` only.\n")
                 return 2
             options = parse_arguments(given)
-            return run_command(options, shlex.join(["tessera", *given]), console)
+            options.command_line = shlex.join(["tessera", *given])
+            replace_file_urls(options)
+            handler: Handler = options.handler
+            return handler(options, console)
         except Exception as error:
             if (sentence := problem(error)) is None:
                 raise
@@ -56,10 +52,3 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 2
         except KeyboardInterrupt:
             return 130
-
-
-def run_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
-    """Run the subcommand of parsed options, and return its exit code. Raises ValueError for a user's mistake."""
-    options.command_line = command_line
-    replace_file_urls(options)
-    return handler_of(options)(options, console)

@@ -1,4 +1,4 @@
-"""Lists the commands by who uses them, for `tessera --help` and docs/commands.md."""
+"""Lists the commands in their groups, for `tessera --help` and docs/commands.md."""
 
 from __future__ import annotations
 
@@ -7,37 +7,10 @@ import shutil
 import textwrap
 from collections.abc import Iterator
 
-GROUPS = {
-    "To train on a Ray cluster": ("train", "status", "export", "stop", "checkpoints"),
-    "For a first look": ("quickstart", "open-demo"),
-    "For whoever prepares a training run": (
-        "init",
-        "config",
-        "data",
-        "tokenize",
-        "trial",
-        "plan",
-        "simulate",
-        "reference",
-    ),
-    "For the owner of a run across sites": ("host", "ticket", "relay", "slurm", "invite"),
-    "For everybody who takes part": (
-        "join",
-        "doctor",
-        "pause",
-        "resume",
-        "leave",
-        "trustee",
-        "contribute",
-        "write",
-        "backup",
-        "restore",
-        "completion",
-    ),
-    "For the owner of a long run": ("set", "renew", "revoke", "delegate", "remove-voters", "pardon"),
-    "For those who use the model": ("chat", "generate", "versions", "serve", "keys", "eval"),
-    "For those who check or pay for the work": ("verify", "shares"),
-}
+from orchestrator.cli.declaring import Group
+
+_LEADING = ("train", "simulate", "status", "export")
+"""These come in the order in which they are used. All others are sorted by name."""
 _PAGE_HEAD = """# Commands
 
 <!-- Made from the parser: python -m tests.docs.test_command_page -->
@@ -62,26 +35,33 @@ def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentP
 
 def grouped_help(parser: argparse.ArgumentParser) -> str:
     """Return the parser's description and its commands under their headings, wrapped for the terminal."""
-    commands = subcommands(parser)
     width = max(shutil.get_terminal_size().columns - 2, 40)
     lines = textwrap.wrap(parser.description or "", width)
-    for heading, names in GROUPS.items():
-        lines += ["", f"{heading}:"]
-        for name in names:
+    for group, commands in _grouped(parser):
+        lines += ["", f"{group.value}:"]
+        for name, command in commands.items():
             label = f"    {name:<14} "
-            text = commands[name].description or ""
+            text = command.description or ""
             lines += textwrap.wrap(text, width, initial_indent=label, subsequent_indent=" " * len(label))
     return "\n".join(lines)
 
 
 def commands_page(parser: argparse.ArgumentParser) -> str:
     """Return the page of the manual that lists every command with its arguments."""
-    commands = subcommands(parser)
     lines = [_PAGE_HEAD]
-    for heading, names in GROUPS.items():
-        lines += [f"## {heading}", "", "| command | what it does |", "|---|---|"]
-        lines += [*(row for name in names for row in _rows(commands[name])), ""]
+    for group, commands in _grouped(parser):
+        lines += [f"## {group.value}", "", "| command | what it does |", "|---|---|"]
+        lines += [*(row for command in commands.values() for row in _rows(command)), ""]
     return "\n".join(lines)
+
+
+def _grouped(parser: argparse.ArgumentParser) -> Iterator[tuple[Group, dict[str, argparse.ArgumentParser]]]:
+    commands = subcommands(parser)
+    names = [*_LEADING, *sorted(commands.keys() - _LEADING)]
+    for group in Group:
+        members = {name: commands[name] for name in names if commands[name].get_default("group") is group}
+        if members:  # an extension may be absent
+            yield group, members
 
 
 def _rows(command: argparse.ArgumentParser) -> Iterator[str]:

@@ -18,8 +18,7 @@ _MOSTLY_NAMES = frozenset({"key", "run"})
 def mark_paths(parser: argparse.ArgumentParser) -> None:
     """Give the options of each subcommand `paths`, the names of those among them that may be paths."""
     paths = [action.dest for action in parser._actions if action.metavar in _METAVARS or action.dest in _NAMES]
-    if paths:
-        parser.set_defaults(paths=tuple(paths))
+    parser.set_defaults(paths=tuple(paths))
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for command in action.choices.values():
@@ -28,14 +27,14 @@ def mark_paths(parser: argparse.ArgumentParser) -> None:
 
 def replace_file_urls(options: argparse.Namespace) -> None:
     """Replace each `file:` URL among the options by its path. Raises ValueError for one of another machine."""
-    for name in getattr(options, "paths", ()):
-        value = getattr(options, name, None)
+    for name in options.paths:
+        value = getattr(options, name)
         if name == "run" and not _is_report(value or ""):  # that of a public page may be a browser's, with a fragment
             continue
         if isinstance(value, str):
             setattr(options, name, without_file_url(value, name))
         elif isinstance(value, list):
-            setattr(options, name, [without_file_url(one, name) for one in value])
+            setattr(options, name, [without_file_url(path, name) for path in value])
 
 
 def _is_report(url: str) -> bool:
@@ -47,9 +46,10 @@ def named_paths(options: argparse.Namespace) -> Iterator[str]:
     """Yield the paths in a command's arguments, settings and config files, as far as those can be read."""
     from orchestrator.config.loading import paths_in_sources  # it would slow down --help
 
-    for name in getattr(options, "paths", ()):
-        value = getattr(options, name, None) or []
+    for name in options.paths:
+        value = getattr(options, name) or []
         for path in [value] if isinstance(value, str) else value:
             if "/" in path or name not in _MOSTLY_NAMES:
                 yield path
-    yield from paths_in_sources(getattr(options, "config", None), getattr(options, "set", ()))
+    if "set" in options:  # `join` and `set` take settings, and no files with them
+        yield from paths_in_sources(options.config if "config" in options else None, options.set)

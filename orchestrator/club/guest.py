@@ -51,12 +51,10 @@ from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.joining.ticket_config import WHAT_IS_SENT, greeter, is_void, known_addresses, with_corpus_if_there
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
-from orchestrator.run.participants.tickets import Settings, Ticket
+from orchestrator.run.participants.tickets import Ticket
 
 ASK_S = 1.0
 NEXT_RUN = "the club is starting its next run"
-HOSTED: Settings = {"mesh.hosted": True}
-"""All settings of a club's ticket. The others come with the notice."""
 
 
 def asked_to_dial_back(ticket: Ticket, answered_at: str) -> list[str]:

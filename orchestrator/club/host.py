@@ -16,7 +16,7 @@ from actors.participant.storage.state_dir import CORRECTIONS, HEARD
 from orchestrator.club.backup import remember_command
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.host_record import DECLARED, DEFAULT_NAME, Training, checked_person
+from orchestrator.club.folder.host_record import DECLARED, DEFAULT_NAME, Training
 from orchestrator.club.folder.lab_seats import seated
 from orchestrator.club.folder.remembered import remember_files
 from orchestrator.club.folder.settings import (
@@ -67,6 +67,7 @@ from orchestrator.planning.offers import Shortfall
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.local.join_lock import running_join
+from orchestrator.run.participants.people import checked_person
 from orchestrator.run.participants.report import check_report_folder, report_folder
 
 CALL_S = 60.0

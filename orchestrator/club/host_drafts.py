@@ -11,7 +11,7 @@ from rich.console import Console
 from checkpoint.storage.bundles import Bundle
 from orchestrator.artifacts.trustee.sealed_run import owner_key
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.host_record import Training, person_group
+from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.settings import (
     changed_settings,
     is_in_recipe,
@@ -46,6 +46,7 @@ from orchestrator.club.versions.version_sources import with_contributions
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.offers import Offer, Shortfall
+from orchestrator.run.participants.people import person_group
 from orchestrator.run.preparation.resolve import founding_notes, resolve_data
 
 

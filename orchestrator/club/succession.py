@@ -24,7 +24,6 @@ from orchestrator.club.folder.settings import asked_settings, is_in_recipe
 from orchestrator.club.folder.start import end_command
 from orchestrator.club.folder.stored_state import COMMAND
 from orchestrator.club.formats.charters import install_succession
-from orchestrator.club.guest import HOSTED
 from orchestrator.club.network.port import bound_host, with_port
 from orchestrator.club.people.governance import Governance, new_host_warning
 from orchestrator.club.system import SYSTEM, System
@@ -34,7 +33,7 @@ from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.run_settings import SOURCE
-from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.participants.tickets import HOSTED, Ticket
 
 NEXT_OWNER = "next.owner"
 """The folder with the authority that a member has proposed. It becomes `owner` once that member is the host."""

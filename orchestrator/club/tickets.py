@@ -10,9 +10,8 @@ from actors.transport.security.vouchers import Voucher
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.stored_state import standing_of
-from orchestrator.club.guest import HOSTED
 from orchestrator.run.participants.invitations import RunData
-from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.participants.tickets import HOSTED, Ticket
 
 
 def hosted_ticket(training: Training, name: str, use_by: int, holder: str) -> Ticket:

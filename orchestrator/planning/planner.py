@@ -1,4 +1,4 @@
-"""`tessera plan`: predicts the speed of a run, and finds a good layout for its participants."""
+"""Predicts the speed of a run, and finds a good layout for its participants."""
 
 from __future__ import annotations
 

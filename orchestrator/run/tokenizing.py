@@ -1,8 +1,7 @@
-"""`tessera tokenize`: writes a corpus as shards, and says how to train on them."""
+"""Writes a corpus as shards, in this process or on a Ray cluster, and says how to train on them."""
 
 from __future__ import annotations
 
-import argparse
 import os
 import shlex
 from contextlib import AbstractContextManager, nullcontext
@@ -13,58 +12,31 @@ from rich.console import Console
 
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
-from checkpoint.storage.written_paths import meant_path
 from orchestrator.artifacts.export.text_stream import without_control_codes
-from orchestrator.config.job_files import check_outside_job
-from orchestrator.config.loading import load
-from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.config import NO_CORPUS
+from orchestrator.config.run_config import RunConfig
 from orchestrator.data.stored.shard_writer import COPYING, Progress, ThisProcess, Workers, Written, write_shards
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.preparation.data_summary import reading_lines
 from orchestrator.telemetry.format.text import count, size
-from tessera.dry_run import check_preparation, print_settings
-from tessera.own_parts import prepared
-from tessera.runs import check_address
 
 LINE_BYTES = 10**8
 """The bytes of text, between two lines of progress in a log."""
 _BAR_CELLS = 20
 
 
-def tokenize_command(options: argparse.Namespace, console: Console) -> int:
-    """Write the shards and return the exit code. Raises ValueError."""
+def tokenize(config: RunConfig, url: str, console: Console) -> None:
+    """Write the config's `data.source` as shards at `url`, and show the progress. Raises ValueError."""
 
     def say(line: str) -> None:
         console.print(without_control_codes(line))
 
-    for argument in (options.source, options.url):
-        if argument.startswith("data.") and "=" in argument:
-            raise ConfigError(
-                f"{argument} is a setting; write it after source and URL, as in `tessera tokenize texts shards`."
-            )
-    if any("=" not in argument for argument in options.set):
-        raise ConfigError("tokenize takes one SOURCE and one URL; put a pattern in quotes: 'texts/*.txt'.")
-    config = load(options.config, options.set, layers=[{"data": {"source": options.source, "mix": []}}])
-    if any(setting.startswith(("data.source=", "data.mix=")) for setting in options.set):
-        raise ConfigError("tokenize reads SOURCE; leave data.source and data.mix out.")
-    url = meant_path(options.url, "URL")
-    if config.data.source == NO_CORPUS or not url.strip():
-        raise ConfigError("tokenize needs a SOURCE to read and a URL to write to.")
-    check_outside_job("URL", url)
-    if options.dry_run:
-        check_preparation(config)
-        if config.ray.address:
-            check_address(config)
-        return print_settings(config)
     path = local_path(url)
     columns = progress.BarColumn(), progress.TaskProgressColumn(), progress.TimeRemainingColumn()
     text = progress.TextColumn("{task.description}")
     logged = Progress("")
     try:
         bar = progress.Progress(text, *columns, console=console, transient=True, disable=not console.is_terminal)
-        data = prepared(config, places=()).data
-        data = replace(data, left_out=[data.validation] if data.validation else [])
+        data = replace(config.data, left_out=[config.data.validation] if config.data.validation else [])
         if data.tokenizer == "bytes":  # token ids may come without a tokenizer
             data = replace(data, num_ids=data.num_ids or config.model.vocab_size)
         with _workers(config) as workers, bar:
@@ -91,7 +63,6 @@ def tokenize_command(options: argparse.Namespace, console: Console) -> int:
         say(line)
     say(_result(written, url))
     say(f"Train on them with: tessera simulate {shlex.quote(f'data.source={url}')}")
-    return 0
 
 
 def _workers(config: RunConfig) -> AbstractContextManager[Workers]:

@@ -22,7 +22,7 @@ def test_the_help_has_each_command_once_and_fits_the_terminal(monkeypatch: pytes
     parser = argument_parser()
     text = parser.format_help()
     listed = re.findall(r"^ {4}([a-z-]+)", text, re.MULTILINE)
-    assert sorted(listed) == sorted(subcommands(parser)), "Name each command in GROUPS of orchestrator/cli/overview.py."
+    assert sorted(listed) == sorted(subcommands(parser)), "Declare each command with `Commands.add`."
     assert max(map(len, text.splitlines())) <= 80
 
 

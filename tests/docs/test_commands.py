@@ -78,8 +78,8 @@ def reader(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(driver.Driver, "run", train)
     monkeypatch.setattr(reference_driver, "run_reference", lambda *_, **__: None)
-    monkeypatch.setattr("orchestrator.cli.commands.export.export_command", find_model)
-    monkeypatch.setattr("orchestrator.inference.terminal.generate.generate_command", find_model)
+    monkeypatch.setattr("orchestrator.cli.commands.export._export", find_model)
+    monkeypatch.setattr("orchestrator.inference.terminal.generate.generate_here", find_model)
 
 
 def run(command: str) -> None:

@@ -10,8 +10,8 @@ from functools import cache
 
 import pytest
 
-from orchestrator.cli.arguments import parse_arguments
-from orchestrator.cli.overview import GROUPS
+from orchestrator.cli.arguments import argument_parser, parse_arguments
+from orchestrator.cli.overview import subcommands
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.participants.run_settings import flat
@@ -20,7 +20,8 @@ from tests.shape.modules import load
 
 VALUE = "\0"
 """Stands for what an f-string inserts."""
-NAMES = "|".join(re.escape(name) for names in GROUPS.values() for name in names)
+PARSERS = subcommands(argument_parser())
+NAMES = "|".join(map(re.escape, PARSERS))
 COMMAND = re.compile(rf"(?<=`)tessera (?:{NAMES})\b[^`]*|^ *tessera (?:{NAMES})\b.*?(?=  |$)", re.MULTILINE)
 PLACEHOLDER = re.compile(r"(?<![\w./-])[A-Z][A-Z_-]*(?![\w./-])|\.\.\.|<\w+>")
 FLAG_WITH_PLACEHOLDER = re.compile(r"(?: --[a-z-]+ |\b[a-z]+\.[a-z_]+=)[A-Z]+\b(?![\w'-])")
@@ -46,9 +47,11 @@ def _inserted(expression: ast.expr) -> str:
 
 @cache
 def messages() -> list[str]:
-    modules = (module for name, module in load().items() if not name.startswith("orchestrator.cli.commands_"))
+    parsers = [*PARSERS.values(), *subcommands(PARSERS["trustee"]).values()]
+    examples = {line.strip() for parser in parsers for line in parser.epilog.splitlines()}
+    texts = (text for module in load().values() for text in texts_of(module.tree) if text not in examples)
     page = (path.read_text() for path in (ROOT / "orchestrator" / "club" / "member_page" / "static").iterdir())
-    return [*(text for module in modules for text in texts_of(module.tree)), *page]
+    return [*texts, *page]
 
 
 def faults(text: str) -> list[str]:

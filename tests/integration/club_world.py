@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import math
 from contextlib import contextmanager
 
@@ -11,7 +10,7 @@ from checkpoint.load import load_keys, load_manifest
 from checkpoint.sealing.charter import machine_code
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.version_results import checkpoint_of
-from orchestrator.club.operate import trustee_actions as club_rules
+from orchestrator.club.operate import trustee_actions
 from orchestrator.club.people.governance import Governance
 from tests.worlds.life.player import Player
 from tests.worlds.life.story import Chapter, Life, Plan
@@ -59,9 +58,7 @@ def approve(player, code, *machines):
 
 def typed(player, machine, action, **options):
     with machine.in_use():
-        getattr(club_rules, action)(
-            argparse.Namespace(action=action, club="", **options), player.world.console(machine)
-        )
+        getattr(trustee_actions, action)("", **options, console=player.world.console(machine))
 
 
 def opened_by(machine, number=1):

@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 
 from orchestrator.cli.arguments import parse_arguments
-from orchestrator.cli.commands.join import join_command
 from orchestrator.cli.main import main
-from orchestrator.club.commands.host import host_command
+from orchestrator.club.commands.host import host_arguments, host_command
 from orchestrator.club.host import HostCommand, HostOptions, training_of
 from orchestrator.club.host_config import host_config, remembered_for
 from orchestrator.config.run_config import ConfigError
@@ -25,7 +24,12 @@ pytestmark = pytest.mark.slow
 
 def hosts(player, *words):
     options = parse_arguments(["host", *words])
-    return partial(host_command, options, "", player.world.console(player.host), player.world.system)
+    return partial(host_command, host_arguments(options), player.world.console(player.host), player.world.system)
+
+
+def joins(console, *words):
+    options = argparse.Namespace(**vars(parse_arguments(["join", *words])), command_line="")
+    return partial(options.handler, options, console)
 
 
 def next_config(machine, path, *arguments):
@@ -61,8 +65,7 @@ def test_one_word_starts_everybody_and_the_next_version_keeps_what_is_not_named_
             monkeypatch.chdir(world.folder)
             olga.command = command
             for guest, words in ((ada, []), (bo, [CLUB, "limits.disk_gb=3"])):
-                options = argparse.Namespace(**vars(parse_arguments(["join", *words])), command_line="")
-                guest.command = partial(join_command, options, world.console(guest))
+                guest.command = joins(world.console(guest), *words)
             on(player, olga, ada, bo)
             player._answered.clear()
             player.until(player._serves, "version 2 answers again")
@@ -78,7 +81,7 @@ def test_one_word_starts_everybody_and_the_next_version_keeps_what_is_not_named_
             next_config(olga, None, "data.mix=[{source: example:facts}]").data.sources()[0][0].source == "example:facts"
         )
         with olga.in_use(), pytest.raises(ConfigError, match="`tessera host` starts it"):
-            join_command(argparse.Namespace(**vars(parse_arguments(["join"])), command_line=""), world.console(olga))
+            joins(world.console(olga))()
 
 
 def test_a_host_who_switches_off_before_her_friends_have_come_needs_one_word_too():

@@ -6,9 +6,9 @@ import pytest
 
 from checkpoint.sealing.charter import machine_code
 from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.operate.host_tickets import revoke_in_club
 from orchestrator.club.people.governance import Governance
 from orchestrator.club.versions.contributions import Contributions
-from orchestrator.run.operate.owner import revoke
 from tests.integration.club_world import (
     admit,
     approve,
@@ -35,7 +35,7 @@ def test_a_revocation_outlasts_the_host():
         olga, ada, _, cy = player.world.machines.values()
         off(player, cy, olga)
         with olga.in_use():
-            revoke("club", ["Cy"], "", "", player.world.console(olga))
+            assert revoke_in_club("club", ["Cy"], player.world.console(olga))
         on(player, olga)
         player.until(lambda: "Cy" in player.world.rules.removed, "the log has it")
         player.play_chapter(Chapter(Plan.SUCCEED))

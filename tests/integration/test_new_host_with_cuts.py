@@ -141,7 +141,7 @@ def test_a_take_over_that_waits_while_the_club_gets_cuts_is_repeated():
         request = cutting.ask()
         job, east.job = east.job, None
         options = host_options(take_over=True, relay=RELAY)
-        waiting = world.start(east, partial(host_command, options, "", world.console(east), world.system))
+        waiting = world.start(east, partial(host_command, options, world.console(east), world.system))
         world.kernel.run(world.now)
         east.job = job
         assert not waiting.has_ended, waiting.error

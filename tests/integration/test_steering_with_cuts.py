@@ -22,6 +22,7 @@ from checkpoint.sealing.requests import KeyRequest, withdraw
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.host_record import hosted_here
 from orchestrator.club.job_end import check_newest_is_final
+from orchestrator.club.operate.host_stop import _club_with_cuts, stop_labs
 from orchestrator.club.operate.stored_status import stored_status
 from orchestrator.club.people.setting_requests import SettingRequests
 from orchestrator.club.short_visits import exchange_mail, send_mail
@@ -29,7 +30,6 @@ from orchestrator.club.switching.stopping import StopWatch, note_first_start
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.control.setting_orders import given_values
 from orchestrator.run.local.shared_home import Place
-from orchestrator.run.operate.stop import _club_with_cuts, stop_labs
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
 from tests.integration.switching.returns import with_garbage
@@ -277,7 +277,7 @@ def test_a_stop_means_the_run_under_way_here_before_a_resting_club_of_its_name(m
         player.leave("north")
         player.leave("east")
         assert means_club("north") and means_club("east")
-        monkeypatch.setattr("orchestrator.run.operate.stop.find_run", lambda *_, **__: ("", CLUB))
+        monkeypatch.setattr("orchestrator.club.operate.host_stop.find_run", lambda *_, **__: ("", CLUB))
         assert not means_club("north") and not means_club("east")
         assert means_club("south")  # whose job runs
 

@@ -13,7 +13,7 @@ EXTENSIONS = (
     "orchestrator.planning",
     "sharding.generation",
 )
-COMMANDS = "orchestrator.cli"
+COMMANDS = ("orchestrator.cli", *(f"{name}.commands" for name in EXTENSIONS if name.startswith("orchestrator.")))
 
 
 def is_within(name: str, packages: Iterable[str]) -> bool:

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
 
+from tests.shape.extensions import COMMANDS, is_within
+
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("tessera", "orchestrator", "actors", "sharding", "checkpoint")
 Graph = Mapping[str, set[str]]
@@ -86,8 +88,11 @@ def folder_graph(modules: Mapping[str, Module]) -> dict[str, set[str]]:
 
 
 def component_graph(modules: Mapping[str, Module]) -> dict[str, set[str]]:
-    """Return the imports between components. A component is a file or a whole folder directly below a package."""
-    component = {name: ".".join(name.split(".")[:2]) for name in modules}
+    """Return the imports between components. A component is a file or a whole folder directly below a package.
+
+    An extension's commands lie above the command line, and the rest of it below, so they are a component of their own.
+    """
+    component = {name: ".".join(name.split(".")[: 3 if is_within(name, COMMANDS[1:]) else 2]) for name in modules}
     graph: dict[str, set[str]] = {one: set() for one in component.values()}
     for name, wanted in file_graph(modules).items():
         graph[component[name]] |= {component[other] for other in wanted} - {component[name]}

@@ -33,15 +33,15 @@ def test_every_listed_extension_is_a_package():
 
 @pytest.mark.slow
 def test_the_core_imports_no_extension():
-    core = [module for name, module in load().items() if not is_within(name, [*EXTENSIONS, COMMANDS])]
+    core = [module for name, module in load().items() if not is_within(name, EXTENSIONS)]
     assert {"orchestrator.run.driver", "tessera.worker", "actors.steps.protocol"} <= {module.name for module in core}
     assert arrows(core, EXTENSIONS) == []
 
 
 @pytest.mark.slow
 def test_only_the_entry_point_imports_the_commands():
-    others = [module for name, module in load().items() if not is_within(name, [COMMANDS])]
-    assert {user for user, _ in arrows(others, [COMMANDS])} == {ENTRY_POINT}
+    others = [module for name, module in load().items() if not is_within(name, COMMANDS)]
+    assert {user for user, _ in arrows(others, COMMANDS)} == {ENTRY_POINT}
 
 
 def test_each_hook_is_filled():

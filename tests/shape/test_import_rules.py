@@ -61,7 +61,7 @@ def test_the_product_imports_no_benchmark_test_bed_or_test() -> None:
 
 def test_only_the_commands_and_the_extensions_import_the_api() -> None:
     users = {name for name, module in modules().items() if "tessera" in {one.split(".")[0] for one in module.imports()}}
-    assert {name for name in users if not is_within(name, ["tessera", COMMANDS, *EXTENSIONS])} == set()
+    assert {name for name in users if not is_within(name, ["tessera", *COMMANDS, *EXTENSIONS])} == set()
 
 
 def test_there_is_no_import_cycle_between_files_or_folders() -> None:

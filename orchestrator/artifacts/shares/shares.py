@@ -1,4 +1,4 @@
-"""`tessera shares`: finds the runs of a model, checks their records, and divides. It moves no money."""
+"""Finds the runs of a model, checks their records, and divides. It moves no money."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
-"""`tessera trustee`: makes a key, answers the requests of participants, and approves exports."""
+"""What a trustee does: makes a key, answers the requests of participants, and approves exports."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import signal
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -34,6 +34,35 @@ from orchestrator.environment.output.standard_streams import can_ask
 Say = Callable[[str], None]
 
 
+@dataclass(frozen=True)
+class AnswerOptions:
+    """The flags of `tessera trustee run`. `Policy` explains the rules among them."""
+
+    key: str
+    stores: Sequence[str]
+    """The checkpoints of runs, or files with their requests."""
+    owner: Sequence[str]
+    """The public keys of the owners whose runs are served."""
+    max_share: float
+    allow_changes: bool
+    allow_unproven: bool
+    min_threshold: int
+    once: bool
+
+
+@dataclass(frozen=True)
+class ApproveOptions:
+    """The flags of `tessera trustee approve`."""
+
+    key: str
+    source: str
+    """The checkpoints, or the file of a request; empty for the stores that this machine keeps."""
+    request: str
+    """The code of the request that is confirmed without a question."""
+    out: str
+    allow_unproven: bool
+
+
 def plain_printer(console: Console) -> Say:
     """Return a function that prints a line without markup and control characters. Names in a store are anybody's."""
 
@@ -44,23 +73,13 @@ def plain_printer(console: Console) -> Say:
     return say
 
 
-def key_command(options: argparse.Namespace, console: Console) -> int:
-    """Run `tessera trustee key`. Like the other commands, it returns the exit code, and raises ValueError, OSError."""
-    return _show_key(KeyFolder.load_or_create(options.key))
-
-
-def run_command(options: argparse.Namespace, console: Console) -> int:
-    """Run `tessera trustee run`."""
-    return _run(KeyFolder.load(options.key), options, plain_printer(console), console)
-
-
-def approve_command(options: argparse.Namespace, console: Console, founders: Mapping[str, str] | None = None) -> int:
-    """Run `tessera trustee approve` for the exports that wait in a store or a file.
+def approve_exports(options: ApproveOptions, console: Console, founders: Mapping[str, str]) -> int:
+    """Ask for consent to the exports that wait in a store or a file, and return the exit code. Raises ValueError.
 
     `founders` has the name of the first host of each of this machine's clubs, by her public key.
     """
     say = plain_printer(console)
-    approve = partial(_approve, options=options, say=say, console=console, founders=founders or {})
+    approve = partial(_approve, options=options, say=say, console=console, founders=founders)
     if options.source:
         return approve(KeyFolder.load(options.key), store_named(options.source))
     if options.key and _is_file(options.key) and (kept := kept_here()):  # a club's member need not name her key
@@ -89,17 +108,17 @@ def awaits_person(request: ExportRequest, trustee: PublicKey) -> bool:
     return request.recipient != trustee and not any(answers_of(request.store, request.request, trustee))
 
 
-def ask_command(options: argparse.Namespace, console: Console) -> int:
+def exchange_files(place: str, answers: Sequence[str], out: str, console: Console) -> int:
     """Write the open requests of a store to a file, or put the trustees' answers into the store."""
     say = plain_printer(console)
-    store = _existing(options.store)
-    for name in options.answers:
+    store = _existing(place)
+    for name in answers:
         for answer in post_answers(Path(name).expanduser(), store):
             said = f"refuses: {answer.refusal.rstrip('.')}" if answer.refusal else "gives its key shares"
             say(f"Request {answer.request}: {answer.trustee.name} {said}.")
-    if not options.answers:
-        check_outside_job("--out", options.out)
-        write_requests(store, path := Path(options.out).expanduser())
+    if not answers:
+        check_outside_job("--out", out)
+        write_requests(store, path := Path(out).expanduser())
         say(
             f"Send {path} to the trustees. Each gives `tessera trustee run` the name of her key, that file, and as "
             "--owner what `tessera trustee key owner` prints at the run's owner. Then repeat this command, and name "
@@ -135,7 +154,9 @@ def _agrees(console: Console, question: str) -> bool:
     return False
 
 
-def _show_key(folder: KeyFolder) -> int:
+def show_key(name: str) -> int:
+    """Make a key unless it exists, and print its public key. Raises ValueError, OSError."""
+    folder = KeyFolder.load_or_create(name)
     public = folder.key.public
     sys.stderr.write(
         f"The key {public.name} ({public.fingerprint}) is in {folder.path}. Keep a copy of that folder, and keep it "
@@ -145,7 +166,10 @@ def _show_key(folder: KeyFolder) -> int:
     return 0
 
 
-def _run(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Console) -> int:
+def answer_requests(options: AnswerOptions, console: Console) -> int:
+    """Give participants their key shares, and return the exit code. Raises ValueError, OSError."""
+    folder = KeyFolder.load(options.key)
+    say = plain_printer(console)
     owners = {folder.key.public}
     for text in options.owner:
         try:
@@ -181,7 +205,7 @@ def _run(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Cons
 
 
 def _approve(
-    folder: KeyFolder, source: str, options: argparse.Namespace, say: Say, console: Console, founders: Mapping[str, str]
+    folder: KeyFolder, source: str, options: ApproveOptions, say: Say, console: Console, founders: Mapping[str, str]
 ) -> int:
     """Show each request, and approve those that the person confirms. Return 1 if that is none."""
     key = folder.key

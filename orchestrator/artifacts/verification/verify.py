@@ -1,4 +1,4 @@
-"""`tessera verify`: says whether a run and its report are what the run's participants have signed."""
+"""Says whether a run and its report are what the run's participants have signed."""
 
 from __future__ import annotations
 

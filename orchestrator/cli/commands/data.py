@@ -1,36 +1,82 @@
-"""`tessera data`: shows samples as the model gets them, with the tokens that count in the loss marked."""
+"""`tessera data` shows samples as the model gets them, with the tokens that count in the loss marked."""
 
 from __future__ import annotations
 
 import argparse
-from dataclasses import replace
+import dataclasses
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from orchestrator.artifacts.export.sample_display import show_samples
-from orchestrator.artifacts.export.text_stream import without_control_codes
-from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.samples.source import OpenTokens
+from orchestrator.cli.declaring import Commands, Group
+from orchestrator.cli.shared_flags import (
+    above_zero,
+    add_config_arguments,
+    read_config,
+)
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.run.preparation.data_preview import preview_lines
-from orchestrator.run.preparation.resolve import resolve_data
+
+if TYPE_CHECKING:
+    from orchestrator.config.run_config import RunConfig
 
 
-def data_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
-    """Print what the start of a run says about its data, and its first samples. Raises ValueError."""
+def declare(commands: Commands) -> None:
+    """Declare the command."""
+    data = commands.add(
+        "data",
+        _data,
+        "Show samples of a run's data, with the tokens that the model learns marked.",
+        "tessera data --config finetune.yaml data.source=chats.jsonl",
+        group=Group.PREPARATION,
+    )
+    add_config_arguments(data)
+    data.add_argument("--samples", type=above_zero(int), default=3, metavar="N", help="how many to show (default: 3)")
+    data.add_argument(
+        "--preview", action="store_true", help="list the files and show some first documents, without tokenising"
+    )
+    data.add_argument("--validation", action="store_true", help="show held-out samples")
+    data.add_argument("--json", action="store_true", help="print a line of JSON for each sample, with its token ids")
+
+
+def _data(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.data.config import NO_CORPUS
+    from tessera.dry_run import check_preparation, print_settings
+    from tessera.own_parts import prepared
+
+    config = read_config("data", options)
+    if options.dry_run:
+        check_preparation(config)
+        return print_settings(config)
+    config = prepared(config, places=())
     if config.data.source == NO_CORPUS:
-        raise ConfigError("data.source=none has no samples to show. Name the data.")
-    if getattr(options, "preview", False):
-        if options.json or options.validation:
-            raise ConfigError("--preview shows the files of the training data. Leave --json and --validation out.")
-        for data, _ in config.data.sources():
-            for line in preview_lines(data, options.samples):
-                console.print(without_control_codes(line))
-        return 0
+        raise ValueError("data.source=none has no samples to show. Name the data.")
+    if options.preview:
+        _show_files(config, options, console)
+    else:
+        _show_samples(config, options, console)
+    return 0
+
+
+def _show_files(config: RunConfig, options: argparse.Namespace, console: Console) -> None:
+    from orchestrator.artifacts.export.text_stream import without_control_codes
+    from orchestrator.run.preparation.data_preview import preview_lines
+
+    if options.json or options.validation:
+        raise ValueError("--preview shows the files of the training data. Leave --json and --validation out.")
+    for data, _ in config.data.sources():
+        for line in preview_lines(data, options.samples):
+            console.print(without_control_codes(line))
+
+
+def _show_samples(config: RunConfig, options: argparse.Namespace, console: Console) -> None:
+    """Print what the start of a run says about its data, and its first samples."""
+    from orchestrator.artifacts.export.sample_display import show_samples
+    from orchestrator.data.samples.source import OpenTokens
+    from orchestrator.run.preparation.resolve import resolve_data
+
     config = resolve_data(config, PlainConsole(stderr=True) if options.json else console)
     # Packed rows do not see each other, and ordinary ones are not learned.
-    source = OpenTokens(replace(config.data, packing=False, ordinary=[]), config.train)()
+    source = OpenTokens(dataclasses.replace(config.data, packing=False, ordinary=[]), config.train)()
     found = source.description
     count = 2 * config.train.pairs if found.has_pairs else found.train_windows
     if options.validation:
@@ -39,4 +85,3 @@ def data_command(config: RunConfig, options: argparse.Namespace, console: Consol
         count = config.train.microbatch_size if options.validation else count
     count = min(count, options.samples * (1 + found.has_pairs))
     show_samples(source, count, console, held_out=options.validation, as_json=options.json)
-    return 0

@@ -1,47 +1,72 @@
-"""`tessera slurm`: what the batch script runs. It trains, hosts or joins on the job's nodes, and requeues the job."""
+"""`tessera slurm` is what a batch script runs. It trains or joins on the job's nodes, and requeues the job."""
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import dataclasses
-import signal
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from actors.run_events.checkpoints import CheckpointCompleted
-from orchestrator.club.folder.host_record import Training
-from orchestrator.club.folder.lab_seats import declared_boxes
-from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
-from orchestrator.run.ending.errors import TerminatedError
-from orchestrator.run.ending.interrupts import INTERRUPTED, ignored_interrupts, sigterm_raises
-from orchestrator.run.ending.own_process import SCHEDULER_SIGNALS
-from orchestrator.run.ending.signal_watch import sigterm_watched
-from orchestrator.run.joining.slurm_seats import take_seats
-from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
-from orchestrator.run.local.ray_job import STOPPED
-from orchestrator.run.participants.tickets import is_ticket
-from orchestrator.run.slurm.array_tasks import claim_run, claim_tickets
-from orchestrator.run.slurm.idle_watch import IdleState, idle_limited
-from orchestrator.run.slurm.job import correct_variables, job_id, node_count
-from orchestrator.run.slurm.requeue import Requeuer
-from tessera import runs
-from tessera.own_parts import prepared
+from orchestrator.cli.declaring import Commands, Group, parse_with
+from orchestrator.cli.shared_flags import (
+    read_config,
+    with_verbose,
+)
+from sharding.extensions import Hook
+
+if TYPE_CHECKING:
+    from orchestrator.config.run_config import RunConfig
 
 
-def with_job_cluster(config: RunConfig) -> RunConfig:
-    """Return the config with the Ray cluster that the job starts. Raises ConfigError if it names another."""
-    if config.ray.address not in ("", SLURM):
-        raise ConfigError("ray.address: the job starts its own Ray cluster, so leave this setting out.")
-    return dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=SLURM))
+InJob = Callable[[argparse.Namespace, Sequence[str], Console], int]
+"""Runs a command in a job. It gets that command's options, and the arguments from which they were parsed."""
+_FURTHER_ACTIONS: Hook[dict[str, InJob]] = Hook("orchestrator", "commands.*", "IN_SLURM_JOB")
 
 
-def train_in_job(config: RunConfig, command_line: str, console: Console) -> int:
-    """Train on a Ray cluster of the job's nodes, and return the exit code. Raises ValueError."""
+def declare(commands: Commands) -> None:
+    """Declare the command."""
+    actions: dict[str, InJob] = {"train": _train_in_job}
+    for further in _FURTHER_ACTIONS.all():
+        actions |= further
+    actions["join"] = _join_in_job
+
+    def run_action(options: argparse.Namespace, console: Console) -> int:
+        inner = parse_with(commands[options.action], options.arguments)
+        inner.command_line = options.command_line
+        return actions[options.action](inner, options.arguments, console)
+
+    slurm = commands.add(
+        "slurm",
+        run_action,
+        "Train, host or join on the nodes of a Slurm job, which can requeue itself at its time limit.",
+        "tessera slurm train --config my-runs/cluster.yaml",
+        "tessera slurm host --config my-runs/new_model_club.yaml --expect 4 --relay server.example.org",
+        "tessera slurm join --ticket-file tickets.txt",
+        group=Group.CLUSTER,
+    )
+    slurm.add_argument("action", choices=tuple(actions), help="the command that the job stands for")
+    slurm.add_argument("arguments", nargs=argparse.REMAINDER, metavar="ARGUMENT", help="those of that command")
+
+
+def _train_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
+    """Train on a Ray cluster of the job's nodes."""
+    from actors.run_events.checkpoints import CheckpointCompleted
+    from orchestrator.run.slurm.array_tasks import claim_run
+    from orchestrator.run.slurm.idle_watch import IdleState, idle_limited
+    from orchestrator.run.slurm.job import correct_variables, job_id
+    from orchestrator.run.slurm.requeued_work import with_requeue
+    from tessera import runs
+    from tessera.dry_run import check_run, print_settings
+    from tessera.own_parts import prepared
+
+    config = with_verbose(read_config("slurm", options), options)
+    if options.dry_run:
+        check_run("train", _with_job_cluster(config))
+        return print_settings(config)
     job_id()
-    config = with_job_cluster(config)
-    notify = _printer(console)
+    config = _with_job_cluster(config)
     watcher = runs.command_watcher(config, console)
 
     def has_progressed() -> bool:
@@ -51,86 +76,49 @@ def train_in_job(config: RunConfig, command_line: str, console: Console) -> int:
         return any(event.name == CheckpointCompleted.__name__ for event in events)
 
     def train() -> int:
-        claim_run(config, correct_variables(notify))
+        claim_run(config, correct_variables(console.print))
 
         def idle_state() -> IdleState:
             return IdleState(config.mesh, watcher.awaited, watcher.has_advanced)
 
-        with idle_limited(config.run_id, idle_state, notify):
-            return runs.run_command("train", prepared(config), command_line, console, watcher)
+        with idle_limited(config.run_id, idle_state, console.print):
+            return runs.run_command("train", prepared(config), options.command_line, console, watcher)
 
-    return _with_requeue(train, has_progressed, notify)
-
-
-def host_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
-    """Host a club on the job's first node, and let the others be her lab's further boxes. See `join_in_job`."""
-    job_id()
-    if options.service:
-        raise ConfigError("A job ends with its command, so it does not take --service.")
-    if node_count() > (seats := 1 + len(declared_boxes())):
-        raise ConfigError(f"This job has more nodes than the host has declared: ask for --nodes={seats}.")
-    notify = _printer(console)
-
-    def host() -> int:
-        correct_variables(notify)
-        club = Training.find("")
-        if not (options.relay or options.address or (club is not None and club.address)):
-            notify("If this job is requeued on another node, the members may not find it. Name a --relay for that.")
-        # Also on one node, because a preemption's GraceTime begins with a signal to the job's steps only.
-        return take_seats(arguments, [], hosts=True)
-
-    return _with_requeue(host, lambda: True, notify)
+    return with_requeue(train, has_progressed, console.print)
 
 
-def join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
-    """Take a seat on each of the job's nodes, and return the exit code. Raises ValueError.
+def _with_job_cluster(config: RunConfig) -> RunConfig:
+    """Return the config with the Ray cluster that the job starts. Raises ValueError if it names another."""
+    from orchestrator.config.run_config import SLURM
 
-    Args:
-        options: those of `tessera join`.
-        arguments: from which they were parsed.
-        console: for the lines about the job.
-    """
+    if config.ray.address not in ("", SLURM):
+        raise ValueError("ray.address: the job starts its own Ray cluster, so leave this setting out.")
+    return dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=SLURM))
+
+
+def _join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
+    """Take a seat on each of the job's nodes."""
+    from orchestrator.run.joining.slurm_seats import take_seats
+    from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
+    from orchestrator.run.participants.tickets import is_ticket
+    from orchestrator.run.slurm.array_tasks import claim_tickets
+    from orchestrator.run.slurm.job import correct_variables, job_id
+    from orchestrator.run.slurm.requeued_work import with_requeue
+
     job_id()
     if options.background or options.service:
-        raise ConfigError("A job ends with its command, so it takes neither --background nor --service.")
+        raise ValueError("A job ends with its command, so it takes neither --background nor --service.")
     tickets = [word for word in arguments if is_ticket(word)]
     others = [word for word in arguments if not is_ticket(word)]
     if options.ticket_file:
         tickets += read_tickets(options.ticket_file)
         if not tickets:
-            raise ConfigError(f"{options.ticket_file} has no complete ticket.")
+            raise ValueError(f"{options.ticket_file} has no complete ticket.")
         parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument(TICKET_FILE)
         _, others = parser.parse_known_args(others)
-    notify = _printer(console)
 
     def join() -> int:
-        return take_seats(others, claim_tickets(tickets, correct_variables(notify)))
+        return take_seats(others, claim_tickets(tickets, correct_variables(console.print)))
 
-    return _with_requeue(join, lambda: True, notify)
-
-
-def _printer(console: Console) -> Callable[[str], None]:
-    return console.print
-
-
-def _with_requeue(work: Callable[[], int], has_progressed: Callable[[], bool], notify: Callable[[str], None]) -> int:
-    """Do the job's work, and requeue the job if the scheduler interrupts it. Return the job's exit code.
-
-    The last checkpoint may take longer than Slurm waits, so its SIGTERM is answered at once, while the work goes on.
-    """
-    requeuer = Requeuer(notify, has_progressed)
-    with sigterm_raises(), contextlib.ExitStack() as watching:
-        try:
-            watching.enter_context(sigterm_watched(requeuer.decide))
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, SCHEDULER_SIGNALS)  # see `orchestrator.__main__`
-            code = work()
-        except TerminatedError:
-            INTERRUPTED.set()
-            code = STOPPED
-        with ignored_interrupts():
-            watching.close()
-            if code and INTERRUPTED.is_set():
-                requeuer.decide()
-                return code
-    return 0 if code == STOPPED else code  # a run that its owner has stopped is no failed job
+    return with_requeue(join, lambda: True, console.print)

@@ -1,1 +1,1 @@
-"""What shows Tessera on one machine: `tessera quickstart`, `tessera open-demo`, and a Ray cluster for one job."""
+"""What shows Tessera on one machine: the quickstart, and a local Ray cluster for `scripts/with-ray`."""

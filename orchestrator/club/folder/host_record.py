@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
-import re
-import unicodedata
-from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -17,15 +13,13 @@ from pydantic import TypeAdapter
 from actors.participant.storage.state_dir import DECLARED_BOX, joined_folder, joined_folders
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.tunnel.protocol import DEFAULT_PORT
-from checkpoint.format.names import NAME_CHARACTERS, ascii_name
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
-from orchestrator.artifacts.verification.people import SITE_NAME
 from orchestrator.club.log.head import FILE as HEAD
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.run.participants.site_shares import site_group
+from orchestrator.run.participants.people import free_name, person_group
 
 # In the host's folder. The last two are folders with a file for each name, so that commands need no lock.
 FILE = "training.json"
@@ -39,29 +33,7 @@ HOST_FILES = "host-files.json"
 
 DEFAULT_ID = "club"
 DEFAULT_NAME = "host"
-_NAME = re.compile(rf"[^\W\d_][{NAME_CHARACTERS}-]{{0,23}}")
-MAX_NAME_BYTES = 56
 """A certificate's name has at most 64, and a further machine adds its number."""
-
-
-def checked_person(name: str) -> str:
-    """Return a person's name if it can name a participant, its files and its key. Raises ConfigError."""
-    name = unicodedata.normalize("NFC", name)  # some keyboards send a letter and its accent apart
-    if not _NAME.fullmatch(name) or "_" in name or len(name.encode()) > MAX_NAME_BYTES:
-        raise ConfigError(
-            f"--name {name[:40]!r} cannot be used: write one word of up to 24 letters, digits or hyphens that begins "
-            "with a letter."
-        )
-    if name.lower() in ("owner", "paused", "leave", "left-for-limit"):  # files beside the participant's folder
-        raise ConfigError(f"--name {name} is a word that Tessera uses itself. Choose another name.")
-    return name
-
-
-def free_name(person: str, taken: Iterable[str]) -> str:
-    """Return the name for a person's next machine: Ada, and then Ada-2."""
-    used = {name.lower() for name in taken}
-    names = itertools.chain([person], (f"{person}-{number}" for number in itertools.count(2)))
-    return next(name for name in names if name.lower() not in used)
 
 
 def hosted_here(run_id: str) -> Training | None:
@@ -85,11 +57,6 @@ def is_stray(folder: Path) -> bool:
     others = [other for other in joined_folders("") if other.parent.name != DEFAULT_ID]
     is_beside = any((other / FILE).exists() or (other / DECLARED_BOX).exists() for other in others)
     return is_beside and not (folder / HEAD).exists()
-
-
-def person_group(name: str) -> str:
-    """Return the group in which all machines of a person have one share of the model."""
-    return site_group(ascii_name(name.lower(), SITE_NAME))
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.host_record import DECLARED, Training, person_group
+from orchestrator.club.folder.host_record import DECLARED, Training
 from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.formats.labs import SignedCut
@@ -46,6 +46,7 @@ from orchestrator.club.switching.progress import Progress
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.majority_cuts import share_lines
+from orchestrator.run.participants.people import person_group
 from orchestrator.telemetry.incidents.incident import all_names
 
 

@@ -18,7 +18,7 @@ from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.club.backup import remember_command
-from orchestrator.club.folder.host_record import DECLARED, Training, checked_person, person_group
+from orchestrator.club.folder.host_record import DECLARED, Training
 from orchestrator.club.folder.lab_seats import chosen_degrees
 from orchestrator.club.folder.remembered import OF_A_LAB, remember_files
 from orchestrator.club.folder.settings import asked_settings, check_new_store, with_own_store
@@ -53,6 +53,7 @@ from orchestrator.planning.declared import declared_offers
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.local.join_lock import only_join
+from orchestrator.run.participants.people import checked_person, person_group
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.telemetry.incidents.incident import names
 

@@ -1,4 +1,4 @@
-"""`tessera backup` and `tessera restore`."""
+"""Writes or restores a backup with a progress bar, and tells the user what it has done."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from orchestrator.run.ending.interrupts import end_with_terminal, sigterm_raises
 from orchestrator.telemetry.format.text import size
 
 
-def backup_command(file: str, console: Console, *, keys_only: bool = False) -> int:
+def back_up(file: str, console: Console, *, keys_only: bool = False) -> int:
     """Write the backup, and return the exit code. Raises ValueError, OSError."""
     path = absolute_path(file, "FILE")
     check_outside_job("FILE", file)
@@ -41,7 +41,7 @@ def backup_command(file: str, console: Console, *, keys_only: bool = False) -> i
     return 0
 
 
-def restore_command(file: str, console: Console) -> int:
+def restore(file: str, console: Console) -> int:
     """Restore a backup, say how to go on, and return the exit code. Raises ValueError, OSError."""
     end_with_terminal()  # or the keys that it has unpacked would stay
     try:

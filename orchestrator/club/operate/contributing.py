@@ -1,13 +1,13 @@
-"""`tessera contribute`: a member offers a file for the club's next versions, and the host decides on it."""
+"""How a member offers a file for the club's next versions, and the host decides."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import re
 import shlex
 import tempfile
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from rich.console import Console
@@ -35,7 +35,22 @@ _OWN_ADVICE = {
 """The readers advise settings, which this command does not take. These patterns say what helps here."""
 
 
-def contribute_command(options: argparse.Namespace, console: Console) -> int:
+@dataclass(frozen=True)
+class ContributeOptions:
+    """The flags of `tessera contribute`, whose help explains them."""
+
+    club: str
+    file: str
+    withdraw: str
+    accept: str
+    decline: str
+    field: str
+    encoding: str
+    samples: int
+    dry_run: bool
+
+
+def contribute(options: ContributeOptions, console: Console) -> int:
     """Offer a file, decide on one, or list them all. Return the exit code. Raises ValueError, OSError."""
     club = club_named(options.club)
     known = Contributions(club)
@@ -86,7 +101,7 @@ def _in_utf8(path: Path, encoding: str) -> Iterator[Path]:
         yield copy
 
 
-def _offer(club: ClubFolder, known: Contributions, path: Path, options: argparse.Namespace, console: Console) -> None:
+def _offer(club: ClubFolder, known: Contributions, path: Path, options: ContributeOptions, console: Console) -> None:
     with _in_utf8(path, options.encoding) as readable:
         try:
             field = check_file(club, readable, options.field, options.samples, console)

@@ -1,9 +1,12 @@
-"""The options of `tessera host` and `tessera join` with which labs found a club in advance. Each ends by itself."""
+"""What a `tessera host` asks for, and the config that follows from that and from what its club remembers."""
 
 from __future__ import annotations
 
-import argparse
-from collections.abc import Collection, Sequence
+import dataclasses
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
 from pathlib import Path
 
 from rich.console import Console
@@ -12,70 +15,160 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.founding.cutting_anew import CuttingAnew
 from orchestrator.club.founding.hosting import found_club, invite_labs
-from orchestrator.club.founding.joining import approve_founding, declare_lab
 from orchestrator.club.host import HostOptions
+from orchestrator.club.host_config import host_config, remembered_for, settings_in, taken_over_id
 from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.club.system import System
 from orchestrator.config.given import from_argument
 from orchestrator.config.job_files import check_folder_outside_job
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.joining.ticket_config import is_renewed
-from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
-from orchestrator.run.participants.tickets import Ticket, is_ticket
 
-DEFAULTS = {
-    "serve.after_training": "false",  # the jobs would keep their cards
+_LABS_DEFAULTS = {
+    "serve.after_training": "false",  # the jobs would keep their GPUs
 }
+"""What a founding adds to the given settings. Its jobs remember that."""
 _LIMIT = "layout.max_model_share"
-NOT_WITH_FOUNDING = {
-    "continues": "--continue",
-    "start": "--from",
-    "serves": "--serve",
-    "abandons": "--abandon",
-    "expect": "--expect",
-    "check": "--check",
-    "take_over": "--take-over",
-    "service": "--service",
-    "background": "--background",
-}
 
 
-def founds(options: argparse.Namespace) -> bool:
-    """Whether a `tessera host` only takes a step of the founding."""
-    return bool(getattr(options, "sites", "")) or getattr(options, "found", None) is not None
+class Action(Enum):
+    """What the command does."""
+
+    PRINT = auto()
+    """Print the resolved settings, or a service's file."""
+    FOUND = auto()
+    """Take a step of the founding of a club of labs, or of a new cut."""
+    CHECK = auto()
+    """Say whether the command would change the version."""
+    TAKE_OVER = auto()
+    """Become the host, and then run."""
+    RUN = auto()
 
 
-def _cuts_anew(options: argparse.Namespace) -> bool:
-    return getattr(options, "cut_anew", None) is not None
+@dataclass(frozen=True)
+class HostArguments:
+    """The flags of `tessera host`, whose help explains them."""
+
+    asked: HostOptions = dataclasses.field(default_factory=HostOptions)
+    """Those that the running host needs."""
+    config: str | Sequence[str] | None = None
+    set: Sequence[str] = ()
+    sites: str = ""
+    found: Sequence[str] | None = None
+    """None without the flag, which may be given without files. That also holds for the next one."""
+    cut_anew: Sequence[str] | None = None
+    check: bool = False
+    take_over: bool = False
+    service: bool = False
+    dry_run: bool = False
+    lan: bool = False
+    verbose: bool = False
+
+    @property
+    def founds(self) -> bool:
+        """Whether the command only takes a step of a founding."""
+        return bool(self.sites) or self.found is not None
+
+    @property
+    def declarations(self) -> list[str]:
+        """The files after `--found` and `--cut-anew`."""
+        return [word for word in self._founding_words if "=" not in word or Path(word).exists()]
+
+    @property
+    def settings(self) -> list[str]:
+        """All settings, with those that argparse has taken for files."""
+        files = self.declarations
+        return [*self.set, *(word for word in self._founding_words if word not in files)]
+
+    @property
+    def _founding_words(self) -> list[str]:
+        return [*(self.found or ()), *(self.cut_anew or ())]
+
+    def action(self, *, is_restarted: bool) -> Action:
+        """Return what to do. A command that has started itself again has taken over already."""
+        if self.dry_run or self.service:
+            return Action.PRINT
+        if self.founds:
+            return Action.FOUND
+        if self.check:
+            return Action.CHECK
+        return Action.TAKE_OVER if self.take_over and not is_restarted else Action.RUN
 
 
-def with_founding_options(options: argparse.Namespace) -> argparse.Namespace:
-    """Return a host's options with the settings that --found has taken for files. Raises ConfigError."""
-    words = [*(getattr(options, "found", None) or []), *(getattr(options, "cut_anew", None) or [])]
-    if _cuts_anew(options) and not options.sites:
+@dataclass(frozen=True)
+class HostConfig:
+    """What a host runs with."""
+
+    config: RunConfig
+    given: frozenset[str]
+    """The keys of the settings that do not come from defaults."""
+    asked: HostOptions
+
+
+def arguments_in(folder: Path, settings: Sequence[str], *, continues: bool) -> HostArguments:
+    """Return what a `tessera join` stands for in a folder from `hosting_labs_folder`, which has a host's settings."""
+    run_id = f"run_id={json.dumps(folder.parent.name)}"
+    return HostArguments(HostOptions(name=folder.name, continues=continues), set=[run_id, *settings])
+
+
+def resolve_host_config(arguments: HostArguments, *, is_restarted: bool) -> HostConfig:
+    """Combine a command's files, settings and flags with what its club remembers. Raises ValueError, OSError."""
+    _check_founding(arguments)
+    files = arguments.config
+    name = arguments.asked.name
+    settings = arguments.settings
+    if arguments.take_over:  # also when the command has started itself again
+        settings = [*taken_over_id(files, settings), *settings]
+    takes_over = arguments.take_over and not is_restarted
+    continues = arguments.asked.continues or bool(arguments.asked.start) or arguments.founds
+    remembered = None if takes_over else remembered_for(files, settings, name, continues=continues)
+
+    asked = replace(arguments.asked, from_files=settings_in(files))
+    if remembered is not None and not asked.expect:
+        asked = replace(asked, expect=remembered.expected)
+
+    config, given = host_config(files, settings, name, takes_over=takes_over, remembered=remembered)
+    defaults = [f"{key}={value}" for key, value in _LABS_DEFAULTS.items() if key not in given]
+    if arguments.founds and defaults:
+        config, given = host_config(files, [*defaults, *settings], name, remembered=remembered)
+    return HostConfig(_with_flags(config, arguments), given, asked)
+
+
+def _with_flags(config: RunConfig, arguments: HostArguments) -> RunConfig:
+    telemetry = replace(config.telemetry, verbose=config.telemetry.verbose or arguments.verbose)
+    serve = replace(config.serve, lan=config.serve.lan or arguments.lan)
+    return replace(config, telemetry=telemetry, serve=serve)
+
+
+def _check_founding(arguments: HostArguments) -> None:
+    if arguments.cut_anew is not None and not arguments.sites:
         raise ConfigError("--cut-anew needs --sites, with a participants file of all labs that are to train.")
-    if not founds(options):
-        return options
-    _check_options(options)
-    check_folder_outside_job("host --sites" if options.sites else "host --found")
-    settings = [word for word in words if "=" in word and not Path(word).exists()]
-    files = [word for word in words if word not in settings]
-    return argparse.Namespace(**{**vars(options), "found": files, "set": [*options.set, *settings]})
+    if not arguments.founds:
+        return
+    asked = arguments.asked
+    refuse_in_founding(
+        {
+            "--continue": asked.continues,
+            "--from": asked.start,
+            "--serve": asked.serves,
+            "--abandon": asked.abandons,
+            "--expect": asked.expect,
+            "--check": arguments.check,
+            "--take-over": arguments.take_over,
+            "--service": arguments.service,
+        }
+    )
+    check_folder_outside_job("host --sites" if arguments.sites else "host --found")
 
 
-def _check_options(options: argparse.Namespace) -> None:
-    for name, flag in NOT_WITH_FOUNDING.items():
-        if getattr(options, name, False):
+def refuse_in_founding(flags: Mapping[str, object]) -> None:
+    """Raise ConfigError if one of these flags has a value, since a step of a founding starts no participant."""
+    for flag, value in flags.items():
+        if value:
             raise ConfigError(f"This command only prepares the labs' jobs, and ends. Leave {flag} out.")
 
 
-def labs_defaults(given: Collection[str]) -> list[str]:
-    """Return the settings that a founding adds to those with these keys. Its jobs remember them."""
-    return [f"{key}={value}" for key, value in DEFAULTS.items() if key not in given]
-
-
-def found_command(
-    options: argparse.Namespace,
+def found(
+    arguments: HostArguments,
     config: RunConfig,
     training: Training,
     asked: HostOptions,
@@ -83,25 +176,25 @@ def found_command(
     console: Console,
     system: System,
 ) -> int:
-    """Run `tessera host --sites`, `--found` or `--cut-anew`, and return the exit code. Raises ValueError, OSError."""
-    if _cuts_anew(options):
-        return _cut_anew(options, config, training, given, console, system)
-    if sites := getattr(options, "sites", ""):
-        invite_labs(config, training, asked, given, sites, Path(), console, system, system.clock.wall)
-    found_club(config, training, asked, given, [Path(file) for file in options.found], Path(), console, system)
+    """Do what `--sites`, `--found` or `--cut-anew` ask for, and return the exit code. Raises ValueError, OSError."""
+    if arguments.cut_anew is not None:
+        return _cut_anew(arguments, config, training, given, console, system)
+    if arguments.sites:
+        invite_labs(config, training, asked, given, arguments.sites, Path(), console, system, system.clock.wall)
+    found_club(config, training, asked, given, [Path(file) for file in arguments.declarations], Path(), console, system)
     return 0
 
 
 def _cut_anew(
-    options: argparse.Namespace,
+    arguments: HostArguments,
     config: RunConfig,
     training: Training,
     given: frozenset[str],
     console: Console,
     system: System,
 ) -> int:
-    named = {key for setting in options.set for key in from_argument(setting)}
-    if options.config or named - {"run_id", _LIMIT}:
+    named = {key for setting in arguments.settings for key in from_argument(setting)}
+    if arguments.config or named - {"run_id", _LIMIT}:
         raise ConfigError(f"--cut-anew takes no config, and only {_LIMIT}. `tessera set` asks for other settings.")
     club = ClubFolder.at(training.folder) if training.folder.exists() else None
     if club is None:
@@ -110,33 +203,5 @@ def _cut_anew(
     club = exchange_mail(club, system.network)
     limit = config.layout.max_model_share if _LIMIT in named else None
     cutting = CuttingAnew(club, training, config, given, Path(), say)
-    request = cutting.ask(options.sites, [Path(file) for file in options.found], limit, system.clock.wall())
+    request = cutting.ask(arguments.sites, [Path(file) for file in arguments.declarations], limit, system.clock.wall())
     return 0 if request is None else send_mail(club, say, system.network)
-
-
-def declare_command(options: argparse.Namespace, settings: Sequence[str], console: Console) -> int:
-    """Run `tessera join --sites`, and return the exit code. Raises ValueError, OSError."""
-    _check_options(options)
-    check_folder_outside_job("join --sites")
-    texts = read_tickets(options.ticket_file) if options.ticket_file else []
-    if is_ticket(options.ticket):
-        texts.append(options.ticket)
-    elif "=" in options.ticket:  # argparse has taken the first setting for the ticket
-        settings = [options.ticket, *settings]
-    if not texts:
-        raise ConfigError(f"--sites needs your lab's tickets. Name the file that the host has sent with {TICKET_FILE}.")
-    declare_lab([Ticket.decode(text, is_renewed) for text in texts], options.sites, settings, Path(), console)
-    return 0
-
-
-def approve_command(options: argparse.Namespace, console: Console) -> int:
-    """Run `tessera join --approve`, and return the exit code. Raises ValueError, OSError."""
-    _check_options(options)
-    if not options.approve:
-        raise ConfigError("--code goes with --approve, which names the file that the host has sent.")
-    settings = [word for word in (options.ticket, *getattr(options, "set", ())) if word]
-    if options.ticket_file or options.sites or not all(word.startswith("data.") for word in settings):
-        raise ConfigError(
-            "--approve takes no ticket, and only settings such as data.source. Give others to `tessera join --sites`."
-        )
-    return 0 if approve_founding(Path(options.approve), options.code, console, settings) else 1

@@ -1,4 +1,4 @@
-"""`tessera join` with the ticket of a club: waits for the host's notice, and takes part as that says."""
+"""Joins with the ticket of a club: waits for the host's notice, and takes part as that says."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from orchestrator.club.this_machine import ThisMachine
 from orchestrator.run.joining.background import service_unit, start_in_background
 from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import only_join
-from orchestrator.run.operate.join import How
+from orchestrator.run.operate.join import LaunchMode
 from orchestrator.run.participants.tickets import Ticket
 
 
 def join_hosted(
     ticket: Ticket,
     settings: Sequence[str],
-    how: How,
+    mode: LaunchMode,
     command_line: str,
     console: Console,
     block: str = "",
@@ -31,11 +31,11 @@ def join_hosted(
 ) -> int:
     """Take part in a club, and return the exit code. Arguments and errors are as for `join_run` and `runner.join`."""
     system = system or ThisMachine(command_line)
-    if how is How.HERE:
+    if mode is LaunchMode.HERE:
         return runner.join(ticket, settings, console, system, block, continues=continues)
     folder = prepare(ticket)
     config = system.ticket_config(ticket, folder, settings)
-    if how is How.SERVICE:
+    if mode is LaunchMode.SERVICE:
         sys.stdout.write(service_unit(ticket.run_id))
         return 0
     with only_join(folder):

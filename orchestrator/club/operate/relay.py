@@ -1,4 +1,4 @@
-"""`tessera relay`: lends this machine's port to a club whose members open none. Imports neither Ray nor torch."""
+"""Lends this machine's port to a club whose members open none. Imports neither Ray nor torch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from actors.transport.tunnel.server import TunnelServer
 from orchestrator.config.run_config import ConfigError
 
 
-def relay_command(key: str, listen: str, port: int, up_mbps: float, console: Console) -> int:
+def run_relay(key: str, listen: str, port: int, up_mbps: float, console: Console) -> int:
     """Relay for the club of the host with this key until the process is ended. Raises ConfigError."""
     if not re.fullmatch("[0-9a-f]{64}", key):
         raise ConfigError("This is not the key of a host. With --relay, her `tessera host` prints the whole command.")

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
 import time
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
+
+from rich.console import Console
 
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import FILE as HOST_RECORD
@@ -21,9 +24,12 @@ from orchestrator.club.founding.joining import job_lines
 from orchestrator.club.people.consents import open_questions
 from orchestrator.club.switching.cuts import approved_plan
 from orchestrator.club.switching.last_labs import missed_end
+from orchestrator.club.switching.status import status_lines
 from orchestrator.club.switching.stopping import StopWatch, stops_by_mail
 from orchestrator.environment.output.files import plain
+from orchestrator.environment.output.standard_streams import has_reader
 from orchestrator.run.local.join_lock import present_joins
+from orchestrator.run.operate.status import WATCH_INTERVAL_S
 from orchestrator.telemetry.format.text import loss
 from orchestrator.telemetry.report_folders import folder_of_run
 
@@ -165,3 +171,21 @@ def _with_last_step(note: ProgressNote) -> ProgressNote:
                 record = json.loads(line)
                 return replace(note, loss=float(record["loss"]), step=int(record["commit"]))
     return note
+
+
+def show_stored_status(run_id: str, via: str, *, as_json: bool, watch: bool, console: Console) -> bool:
+    """Show what a member's folder knows of a club whose participant is out of reach; return whether there is one."""
+    shown = None
+    with contextlib.suppress(KeyboardInterrupt):
+        while (status := stored_status(run_id, via)) is not None:
+            if as_json:
+                sys.stdout.write(json.dumps(status.as_json(), indent=None if watch else 1) + "\n")
+                sys.stdout.flush()
+            elif status != shown:
+                lines = [*status.lines(), *status_lines(run_id)]
+                console.print("\n".join(lines))
+            shown = status
+            if not watch or status.phase == "finished" or not has_reader(console):
+                break
+            time.sleep(WATCH_INTERVAL_S)
+    return shown is not None

@@ -1,15 +1,16 @@
-"""The actions of `tessera trustee` that are about a club's people: making, answering and withdrawing requests."""
+"""How a club's member makes, answers and withdraws requests to its trustees.
+
+Each function returns an exit code, and raises ValueError or OSError. `club_name` is empty for this machine's only club.
+"""
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 from collections.abc import Callable
 
 from rich.console import Console
 
-from checkpoint.sealing.charter import Charter
-from orchestrator.artifacts.trustee.actions import approve_command, plain_printer
+from checkpoint.sealing.charter import Admission, Charter
+from orchestrator.artifacts.trustee.actions import plain_printer
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed
 from orchestrator.club.folder.wanted_scores import standing_grant
@@ -24,64 +25,55 @@ from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.config.run_config import ConfigError
 
 
-def approve(options: argparse.Namespace, console: Console) -> int:
-    """Run `tessera trustee approve`. Like all actions, it returns the exit code, and raises ValueError, OSError."""
-    if options.key or options.allow_unproven:
-        return approve_command(options, console, _founders())
-    code = options.request.strip().lower()
-    questions = _questions(options, code)
+def approve(club_name: str, request: str, name: str, stage: int | None, console: Console) -> int | None:
+    """Ask for consent to what waits, or give it to the request with this code. Return None if nothing waits.
+
+    With a `name` and a `stage`, the newcomer with that code is admitted in advance.
+    """
+    code = request.strip().lower()
+    questions = _questions(club_name, code, name, stage)
     if not questions:
-        return approve_command(options, console, _founders())
-    for club in ClubFolder.all(options.club):
+        return None
+    for club in ClubFolder.all(club_name):
         awaits_lab = club.notice.labs is not None and is_unconfirmed(club.folder, club.notice)
         if awaits_lab and code in ("", approval_code(club.notice, approved_terms(club.folder))):
             check_lab_corpus(club.folder, club.notice, (), plain_printer(console))
     agreed = [ask(question, console, is_confirmed=bool(code)) for question in questions]
-    for club in ClubFolder.all(options.club) if any(agreed) else ():
+    for club in ClubFolder.all(club_name) if any(agreed) else ():
         exchange_mail(club)
     return 0 if any(agreed) else 1
 
 
-def _founders() -> dict[str, str]:
-    """Return the name of each club's first host, by her public key."""
-    founders = {}
-    with contextlib.suppress(ValueError, OSError):  # the damaged folder of another club must not stop an approval
-        for club in ClubFolder.all():
-            if charters := club.notice.charters:
-                founders[charters[0].owner] = charters[0].host
-    return founders
-
-
-def _questions(options: argparse.Namespace, code: str) -> list[Question]:
-    if options.name or options.stage is not None:
-        if not (options.name and code and options.stage is not None):
+def _questions(club_name: str, code: str, name: str, stage: int | None) -> list[Question]:
+    if name or stage is not None:
+        if not (name and code and stage is not None):
             raise ConfigError("To admit somebody in advance, give her --name, her --stage, and her code as --request.")
-        return [Governance(club_named(options.club)).in_advance(options.name, code, options.stage)]
-    clubs = map(exchange_mail, ClubFolder.all(options.club))
+        return [Governance(club_named(club_name)).in_advance(name, code, stage)]
+    clubs = map(exchange_mail, ClubFolder.all(club_name))
     found = [one for club in clubs for one in open_questions(club) if code in ("", one.code)]
-    if code and len({one.lines for one in found}) > 1:  # the boxes of one lab have the same questions
+    if code and len({one.lines for one in found}) > 1:  # the nodes of one lab have the same questions
         raise ConfigError(f"Several requests have the code {code}. Choose one with --club, or with --name and --stage.")
     return found
 
 
-def join(options: argparse.Namespace, console: Console) -> int:
+def join(club_name: str, console: Console) -> int:
     """Propose this machine's person as a trustee."""
-    return _propose(options.club, Governance.with_own_trustee, console)
+    return _propose(club_name, Governance.with_own_trustee, console)
 
 
-def remove(options: argparse.Namespace, console: Console) -> int:
+def remove(club_name: str, name: str, console: Console) -> int:
     """Propose that a person is removed."""
-    return _propose(options.club, lambda rules: rules.without(options.name), console)
+    return _propose(club_name, lambda rules: rules.without(name), console)
 
 
-def rule(options: argparse.Namespace, console: Console) -> int:
+def rule(club_name: str, rule: Admission, console: Console) -> int:
     """Propose who admits newcomers."""
-    return _propose(options.club, lambda rules: rules.with_rule(options.rule), console)
+    return _propose(club_name, lambda rules: rules.with_rule(rule), console)
 
 
-def forget(options: argparse.Namespace, console: Console) -> int:
+def forget(club_name: str, number: int, console: Console) -> int:
     """Propose that the weights of a version are deleted."""
-    return _propose(options.club, lambda rules: rules.without_version(options.number), console)
+    return _propose(club_name, lambda rules: rules.without_version(number), console)
 
 
 def _propose(club_name: str, make: Callable[[Governance], Charter], console: Console) -> int:
@@ -96,11 +88,11 @@ def _propose(club_name: str, make: Callable[[Governance], Charter], console: Con
     return send_mail(club, say)
 
 
-def refuse(options: argparse.Namespace, console: Console) -> int:
+def refuse(club_name: str, code: str, console: Console) -> int:
     """Refuse a request that waits for this person's consent."""
     say = plain_printer(console)
-    code = options.code.strip().lower()
-    clubs = map(exchange_mail, ClubFolder.all(options.club))
+    code = code.strip().lower()
+    clubs = map(exchange_mail, ClubFolder.all(club_name))
     found = [(club, one) for club in clubs for one in open_questions(club) if one.code == code]
     if len(found) != 1 or (sign_refusal := found[0][1].refuse) is None:
         raise ConfigError(
@@ -111,12 +103,12 @@ def refuse(options: argparse.Namespace, console: Console) -> int:
     return send_mail(found[0][0], say)
 
 
-def withdraw(options: argparse.Namespace, console: Console) -> int:
+def withdraw(club_name: str, code: str, console: Console) -> int:
     """Take back a request of this person."""
     say = plain_printer(console)
-    club = club_named(options.club)
+    club = club_named(club_name)
     rules = Governance(club)
-    own = [one for one in rules.own_requests() if options.code.strip().lower() in ("", one.code)]
+    own = [one for one in rules.own_requests() if code.strip().lower() in ("", one.code)]
     if len(own) != 1:
         codes = ", ".join(one.code for one in rules.own_requests())
         raise ConfigError(f"Name one of your open requests: {codes}." if codes else "You have no open request.")
@@ -125,14 +117,14 @@ def withdraw(options: argparse.Namespace, console: Console) -> int:
     return send_mail(club, say)
 
 
-def grant_for_training(options: argparse.Namespace, console: Console) -> int:
+def grant_for_training(club_name: str, tokens: int, console: Console) -> int:
     """Ask the trustees for another budget of scores for this machine's `telemetry.eval_tasks`."""
     say = plain_printer(console)
-    club = exchange_mail(club_named(options.store))
+    club = exchange_mail(club_named(club_name))
     requests = SettingRequests(club)
     club_log = requests.log
     run = club.notice.first_timeline
-    change = AllowScores(run, club.folder.name, standing_grant(club.folder, run).id, options.tokens)
+    change = AllowScores(run, club.folder.name, standing_grant(club.folder, run).id, tokens)
     if problem := why_not_allowed(club_log.state, change):
         raise ConfigError(problem)
     intention = Intention((change,), club_log.identity.peer_id)

@@ -1,8 +1,7 @@
-"""`tessera versions`, and the option `--version` by which other commands take one of a club's models."""
+"""Lists the versions of a club's model, and finds the checkpoint, the records or the stages of one."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import sys
 from collections.abc import Sequence
@@ -12,13 +11,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from orchestrator.artifacts.shares.division import VersionData, whose_data
-from orchestrator.club.folder.club_folder import ClubFolder, checkpoint_place, club_named, versions_json
+from orchestrator.artifacts.shares.division import whose_data
+from orchestrator.club.folder.club_folder import ClubFolder, club_named, versions_json
 from orchestrator.club.folder.start import printable, score_lines
 from orchestrator.club.formats.versions import Version, version_of
-from orchestrator.club.job_end import check_newest_is_final
 from orchestrator.club.migrations.versions import with_validation_sets
-from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError
 from orchestrator.telemetry.report_folders import folder_of_run
 
@@ -63,20 +60,6 @@ def _remarks(versions: Sequence[Version], sets: Sequence[str]) -> list[str]:
     return lines
 
 
-def choose_version(options: argparse.Namespace) -> None:
-    """Let the options of a command that reads a checkpoint name that of the chosen version. Raises ValueError."""
-    run = getattr(options, "run", None)
-    if run is None:
-        if options.commit is None and not options.version and not getattr(options, "withdraw", False):
-            check_newest_is_final(options.checkpoints or "", System())
-        options.checkpoints = checkpoint_place(options.checkpoints or "", options.version, options.commit) or None
-    elif options.version and (answering := club_named(run).notice.answering) != options.version:
-        raise ConfigError(
-            f"The stages answer with version {answering}. The host lets version {options.version} answer with "
-            f"`tessera host --serve {options.version}`; without --run, the trustees are asked for its checkpoint."
-        )
-
-
 def verified_folder(target: str, version: int) -> str:
     """Return the folder that `tessera verify` checks: for a club, that of a version's training. Raises ValueError."""
     club = club_named(target) if version else ClubFolder.find(target)
@@ -102,7 +85,11 @@ def share_places(places: Sequence[str], version: int) -> list[str]:
     return [str(records[min(records)]), *reports, *more] if records else list(places)
 
 
-def club_versions(place: str) -> list[VersionData]:
-    """Return whose data the versions of a club have learned; nothing if the place is no club. Raises ValueError."""
-    club = None if Path(place).exists() else ClubFolder.find(place)
-    return [VersionData(one.number, one.first_timeline, one.people) for one in club.versions()] if club else []
+def check_answers(run_id: str, version: int) -> None:
+    """Raise ConfigError unless the stages of a club answer with this version."""
+    answering = club_named(run_id).notice.answering
+    if answering != version:
+        raise ConfigError(
+            f"The stages answer with version {answering}. The host lets version {version} answer with "
+            f"`tessera host --serve {version}`; without --run, the trustees are asked for its checkpoint."
+        )

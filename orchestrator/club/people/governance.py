@@ -28,7 +28,6 @@ from orchestrator.artifacts.trustee.members import FURTHER_MACHINE, member_key
 from orchestrator.artifacts.trustee.sealed_run import chosen_threshold
 from orchestrator.artifacts.trustee.stored_runs import endorsement_text
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.host_record import checked_person, person_group
 from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed, mark_approved
 from orchestrator.club.formats.approval import approval_code, approval_lines
@@ -46,6 +45,7 @@ from orchestrator.club.migrations.requests import waiting_requests
 from orchestrator.club.switching.cut_text import later_cut_lines
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.standard_streams import can_ask
+from orchestrator.run.participants.people import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
 from sharding.plan.steering import described
 

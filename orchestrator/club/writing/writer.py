@@ -1,12 +1,12 @@
-"""`tessera write`: stores what a model writes on a file, for its owner to read before it is learned."""
+"""Stores what a model writes on a file, for its owner to read before it is learned."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import shlex
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -34,7 +34,21 @@ MAX_TOKENS = 64
 SHOWN = 3
 
 
-def write_command(options: argparse.Namespace, console: Console) -> int:
+@dataclass(frozen=True)
+class WriteOptions:
+    """The flags of `tessera write`, whose help explains them."""
+
+    file: str
+    field: str
+    prompts: bool
+    output: str
+    model: str
+    device: str
+    run: str
+    address: str
+
+
+def write_examples(options: WriteOptions, console: Console) -> int:
     """Write the file, and return the exit code. Raises ValueError, OSError."""
     source = Path(options.file).expanduser()
     output = Path(options.output).expanduser() if options.output else source.absolute().with_name(source.stem + ENDING)

@@ -1,0 +1,1 @@
+"""The commands of inference. See `orchestrator/cli/__init__.py`."""

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import argparse
 import secrets
 import shlex
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rich.console import Console
@@ -34,7 +33,19 @@ def read_grant(path: Path) -> Grant:
     return grant
 
 
-def grant_command(options: argparse.Namespace, console: Console) -> int:
+@dataclass(frozen=True)
+class GrantOptions:
+    """The flags of `tessera trustee grant`, whose help explains them."""
+
+    store: str
+    commit: int | None
+    tokens: int
+    account: str
+    key: str
+    file: str
+
+
+def sign_grant(options: GrantOptions, console: Console) -> int:
     """Sign the grant with the terms of the command line, and say whether it is complete. Raises ValueError, OSError."""
     check_outside_job("--file", options.file)
     found = find_checkpoint(options.store, options.commit)

@@ -1,13 +1,12 @@
-"""`tessera eval`: prints a model's figures beside those of its base model, and adds them to its run's report."""
+"""Prints a model's figures beside those of its base model, and adds them to its run's report."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import importlib.util
 import json
 import sys
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -30,7 +29,33 @@ from orchestrator.telemetry.page.html import render_page
 OWN = "The model"
 
 
-def eval_command(options: argparse.Namespace, console: Console) -> int:
+@dataclass(frozen=True)
+class EvalOptions:
+    """The flags of `tessera eval`, whose help explains them."""
+
+    checkpoints: str | None
+    commit: int | None
+    base: str
+    run: str | None
+    """The run whose stages are asked; empty for the newest one, and None without `--run`."""
+    address: str
+    grant: str
+    file: list[str]
+    field: str
+    tasks: list[str]
+    include_path: str | None
+    num_fewshot: int | None
+    apply_chat_template: bool
+    limit: int | None
+    window: int | None
+    no_base: bool
+    report: str
+    json: bool
+    device: str
+    dtype: str
+
+
+def run_evaluation(options: EvalOptions, console: Console) -> int:
     """Evaluate, and return the exit code. Raises ValueError, OSError."""
     _check(options)
     for sentence in upload_warnings(("--file", file) for file in options.file):
@@ -38,7 +63,7 @@ def eval_command(options: argparse.Namespace, console: Console) -> int:
     where = {"device": options.device, "dtype": options.dtype}
     with contextlib.ExitStack() as stack:
         if options.run is None:
-            target = local_target(options.checkpoints, options.commit, options.base, **where)
+            target = local_target(options.checkpoints or "", options.commit, options.base, **where)
         else:
             grant = read_grant(Path(options.grant).expanduser()) if options.grant else None
             target = stack.enter_context(run_target(options.run, options.address, grant, options.base, **where))
@@ -58,7 +83,7 @@ def eval_command(options: argparse.Namespace, console: Console) -> int:
     return 0
 
 
-def _check(options: argparse.Namespace) -> None:
+def _check(options: EvalOptions) -> None:
     if (options.run is None) == (options.checkpoints is None):
         raise ValueError("Name either CHECKPOINTS, or with --run a run that answers requests.")
     if (options.grant or options.address) if options.run is None else options.commit is not None:
@@ -72,7 +97,7 @@ def _check(options: argparse.Namespace) -> None:
         raise ValueError(f"--report {options.report} is not the folder of a run's report.")
 
 
-def evaluate(target: Target, options: argparse.Namespace, console: Console) -> list[Figure]:
+def evaluate(target: Target, options: EvalOptions, console: Console) -> list[Figure]:
     """Return the figures that the options ask for, with those of the base model. Raises ValueError."""
     # The stages need room for a window, the token that it predicts last, and one more that they choose.
     window = max(1, min(options.window or target.context, target.context - 2))

@@ -1,0 +1,1 @@
+"""Inference in a terminal: generated text, conversations, and API keys."""

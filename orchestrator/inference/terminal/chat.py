@@ -1,8 +1,7 @@
-"""`tessera chat`: a conversation in the terminal, with the stages of a run or with a model on this machine."""
+"""Holds a conversation in the terminal, with the stages of a run or with a model on this machine."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import sys
@@ -14,14 +13,13 @@ from rich.console import Console
 
 from actors.inference.serving.requests import RefusedError
 from orchestrator.artifacts.export.text_stream import text_pieces, without_control_codes
-from orchestrator.club.folder.club_folder import club_named
 from orchestrator.config.run_config import ConfigError
-from orchestrator.inference.commands.generate import given_sampling
 from orchestrator.inference.gateway.answers import pieces_of, requests_of
 from orchestrator.inference.gateway.bodies import ChatBody, Turn
 from orchestrator.inference.gateway.choices import Choice
 from orchestrator.inference.gateway.long_chats import left_out_note, newest_turns, prompt_room, shortened
 from orchestrator.inference.terminal.chat_input import questions
+from orchestrator.inference.terminal.options import WriterOptions
 from orchestrator.run.control.run_connection import connect
 
 HELP = (
@@ -34,14 +32,13 @@ Answer = Callable[[Turns, Write], str | None]
 """Writes the answer to a conversation, piece by piece, and may return a remark about it. It raises ValueError."""
 
 
-def chat_command(options: argparse.Namespace, console: Console) -> int:
+def chat(options: WriterOptions, console: Console) -> int:
     """Converse until the input ends, and return the exit code. Raises ValueError."""
-    given_sampling(options)  # a wrong value is refused before a model is loaded
     if options.checkpoints:
         with console.status("Loading the model"):
             answer = _local(options)
         return converse(answer, options.system, console)
-    choice = _choice(options)
+    choice = replace(options.choice or Choice(), is_base=options.before)
     with connect(options.run or "", options.address) as run:
         if not (actors := list(run.actors().values())):
             raise ConfigError(f"Run {run.run_id} has no participant at {run.address}. It may have ended.")
@@ -92,13 +89,13 @@ def _reply(answer: Answer, turns: Turns, console: Console) -> tuple[str, bool]:
     return "".join(pieces), has_failed
 
 
-def _local(options: argparse.Namespace) -> Answer:
+def _local(options: WriterOptions) -> Answer:
     from orchestrator.artifacts.export.generation import DEFAULT_TOKENS
     from orchestrator.inference.terminal.generate import chosen_model, ending_note
     from sharding.model.sampling import Sampling
 
     model = chosen_model(options)
-    sampling = Sampling(**given_sampling(options))
+    sampling = Sampling(**options.sampling)
     context = min(model.context, model.config.sliding_window or model.context)
     room = prompt_room(context, options.max_tokens or DEFAULT_TOKENS)
 
@@ -124,19 +121,7 @@ def _local(options: argparse.Namespace) -> Answer:
     return answer
 
 
-def _choice(options: argparse.Namespace) -> Choice:
-    if not options.version:
-        return Choice(is_base=options.before)
-    choices = club_named(options.run or "").choices()
-    if options.version not in choices:
-        raise ConfigError(
-            f"The stages do not hold version {options.version} now. The host lets it answer with `tessera host --serve "
-            f"{options.version}`."
-        )
-    return replace(choices[options.version], is_base=options.before)
-
-
-def _by_stages(actors: Sequence[Any], choice: Choice, options: argparse.Namespace) -> Answer:
+def _by_stages(actors: Sequence[Any], choice: Choice, options: WriterOptions) -> Answer:
     from orchestrator.inference.answering.asking import ready_vocabulary  # Ray is imported after its token is set
     from orchestrator.inference.serving.client import MeshModel
 
@@ -145,7 +130,7 @@ def _by_stages(actors: Sequence[Any], choice: Choice, options: argparse.Namespac
         try:
             vocabulary = replace(await ready_vocabulary(model, actors), is_chat=True)
             messages = [Turn.model_construct(role=one["role"], content=one["content"]) for one in turns]
-            body = ChatBody.model_construct(messages=messages, max_tokens=options.max_tokens, **given_sampling(options))
+            body = ChatBody.model_construct(messages=messages, max_tokens=options.max_tokens, **options.sampling)
             context = (await model.state()).max_context
             body, left_out = shortened(body, vocabulary, context)
             requests = map(choice.applied, requests_of(body, vocabulary, context, ""))

@@ -1,8 +1,7 @@
-"""`tessera generate`: lets a trained or a pretrained model write. Only its text goes to standard output."""
+"""Lets a trained or a pretrained model write in this process. Only its text goes to standard output."""
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Iterator
 
@@ -12,16 +11,16 @@ from orchestrator.artifacts.export.generation import TextModel, load_model, load
 from orchestrator.artifacts.export.saved_model import SavedModel, with_saved_model
 from orchestrator.artifacts.export.text_stream import text_pieces, without_control_codes
 from orchestrator.environment.output.standard_streams import has_reader, standard_input
-from orchestrator.inference.commands.generate import given_sampling
 from orchestrator.inference.serving.served_config import is_model
+from orchestrator.inference.terminal.options import WriterOptions
 from sharding.model.sampling import Sampling
 from sharding.pretrained.adapters import is_adapter_source
 from sharding.pretrained.hub import hub_name_in
 
 
-def generate_command(options: argparse.Namespace, console: Console) -> int:
+def generate_here(options: WriterOptions, console: Console) -> int:
     """Stream the text that follows the prompt. Raises ValueError."""
-    sampling = Sampling(**given_sampling(options))
+    sampling = Sampling(**options.sampling)
     if options.raw and options.system:
         raise ValueError("A system message needs the chat template. Leave --raw or --system out.")
     prompt = standard_input() if options.prompt == "-" else options.prompt
@@ -72,10 +71,11 @@ def _say(line: str) -> None:
     sys.stderr.write(f"{without_control_codes(line)}\n")
 
 
-def chosen_model(options: argparse.Namespace) -> TextModel:
+def chosen_model(options: WriterOptions) -> TextModel:
     """Load the model that the options name. Raises ValueError."""
-    source = hub_name_in(options.checkpoints) or options.checkpoints
-    frozen = getattr(options, "frozen", None)
+    named = options.checkpoints or ""
+    source = hub_name_in(named) or named
+    frozen = options.frozen
     if is_model(source):
         if options.commit is not None or options.before or (options.base and not is_adapter_source(source)):
             raise ValueError(

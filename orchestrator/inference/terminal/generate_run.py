@@ -1,8 +1,7 @@
-"""`tessera generate --run`: lets the stages of a run write. This process gets the tokenizer, and no weights."""
+"""Lets the stages of a run write. This process gets the tokenizer, and no weights."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import sys
 from collections.abc import Sequence
@@ -17,17 +16,17 @@ from orchestrator.artifacts.export.text_stream import without_control_codes
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.environment.output.standard_streams import has_reader, standard_input
-from orchestrator.inference.commands.generate import given_sampling
 from orchestrator.inference.gateway.answers import pieces_of, requests_of
 from orchestrator.inference.gateway.bodies import Body, ChatBody, CompletionBody, Turn
 from orchestrator.inference.gateway.vocabulary import Vocabulary
+from orchestrator.inference.terminal.options import WriterOptions
 from orchestrator.run.control.run_connection import connect
 
 DEFAULT_TOKENS = 256
 VOCABULARY_S = 30.0
 
 
-def generate_with_run(options: argparse.Namespace, console: Console) -> int:
+def generate_with_run(options: WriterOptions, console: Console) -> int:
     """Stream the text that follows the prompt; its route goes to standard error. Raises ValueError."""
     is_local = (options.device, options.dtype) != ("cpu", "fp32") or options.commit is not None
     if options.checkpoints or options.base or options.before or is_local:
@@ -37,9 +36,8 @@ def generate_with_run(options: argparse.Namespace, console: Console) -> int:
         )
     if options.raw and options.system:
         raise ConfigError("A system message needs the chat template. Leave --raw or --system out.")
-    given_sampling(options)  # a wrong value is refused before the run is searched
     prompt = standard_input() if options.prompt == "-" else options.prompt
-    with connect(options.run, options.address) as run:
+    with connect(options.run or "", options.address) as run:
         if not (actors := list(run.actors().values())):
             raise ConfigError(f"Run {run.run_id} has no participant at {run.address}. It may have ended.")
         try:
@@ -49,7 +47,7 @@ def generate_with_run(options: argparse.Namespace, console: Console) -> int:
     return 0
 
 
-async def _ask(actors: Sequence[Any], prompt: str, options: argparse.Namespace, console: Console) -> None:
+async def _ask(actors: Sequence[Any], prompt: str, options: WriterOptions, console: Console) -> None:
     from orchestrator.inference.answering.asking import ready_vocabulary  # Ray is imported after its token is set
     from orchestrator.inference.serving.client import MeshModel
 
@@ -62,13 +60,13 @@ async def _ask(actors: Sequence[Any], prompt: str, options: argparse.Namespace, 
 
 
 async def write_answer(
-    model: ServedModel, vocabulary: Vocabulary, prompt: str, options: argparse.Namespace, console: Console
+    model: ServedModel, vocabulary: Vocabulary, prompt: str, options: WriterOptions, console: Console
 ) -> None:
     """Write what `tessera generate` would with these options. Raises ValueError, RefusedError."""
     chat = bool(options.chat or options.system or (vocabulary.is_chat and not options.raw))
     if chat and not prompt:
         raise ConfigError("This model answers a question: give one with --prompt, or let it write freely with --raw.")
-    common = given_sampling(options) | {"max_tokens": options.max_tokens}
+    common: dict[str, Any] = options.sampling | {"max_tokens": options.max_tokens}
     said = [("system", options.system)] * bool(options.system) + [("user", prompt)]
     turns = [Turn.model_construct(role=role, content=text) for role, text in said]
     body: Body = (

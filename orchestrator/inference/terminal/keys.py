@@ -1,8 +1,7 @@
-"""`tessera keys`: makes, lists and revokes the API keys of the runs that this user owns."""
+"""Lists the API keys of this user's runs, and brings them to a run whose driver has ended."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import shlex
@@ -13,7 +12,6 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.inference.gateway.keys import KeyFile
@@ -21,35 +19,8 @@ from orchestrator.run.control.run_connection import connect, load_owner
 from orchestrator.run.local.active_runs import ActiveRun, runs_folder
 
 
-def keys_command(options: argparse.Namespace, console: Console) -> int:
-    """A new key goes to standard output, alone. Raises ValueError."""
-    file = KeyFile(options.file)
-    if (options.action == "list") == bool(options.name):
-        raise ConfigError(f"Write it like `tessera keys {options.action}{' laptop' * (options.action != 'list')}`.")
-    if options.action != "list":
-        check_outside_job("--file", options.file)
-    if options.action == "list":
-        _list(file, console, as_json=options.json)
-    elif options.action == "new":
-        sys.stdout.write(f"{file.create(options.name)}\n")
-        sys.stderr.write("Copy this key now: only its hash is kept.\n")
-    elif options.action == "confirm":
-        file.confirm(options.name)
-        sys.stderr.write(f"The key {visible(options.name)} works.\n")
-    else:
-        sys.stderr.write(f"The key {visible(file.revoke(options.name))} is revoked.\n")
-    if options.run:
-        _tell(options, file)
-    elif options.action != "list":
-        for run in filter(None, map(ActiveRun.read, runs_folder().glob("*.json"))):
-            if not run.is_guest and not psutil.pid_exists(run.driver):
-                which = f" --file {shlex.quote(options.file)}" if options.file else ""
-                text = f"Run {run.run_id} has no driver. If it still answers with this file of keys"
-                sys.stderr.write(f"{text}, `tessera keys list --run {run.run_id}{which}` tells its gateways.\n")
-    return 0
-
-
-def _list(file: KeyFile, console: Console, *, as_json: bool) -> None:
+def list_keys(file: KeyFile, console: Console, *, as_json: bool) -> None:
+    """Print the names and states of the keys. Raises ValueError."""
     keys = file.read()
     if as_json:
         listed = [
@@ -67,14 +38,23 @@ def _list(file: KeyFile, console: Console, *, as_json: bool) -> None:
         console.print(table)
 
 
-def _tell(options: argparse.Namespace, file: KeyFile) -> None:
-    """Do what the run's driver would."""
-    with connect(options.run, options.address, as_owner=True) as run:
+def name_runs_without_driver(file: str) -> None:
+    """Say how a change of the keys reaches each run that has no driver. `file` is empty for the usual one."""
+    for run in filter(None, map(ActiveRun.read, runs_folder().glob("*.json"))):
+        if not run.is_guest and not psutil.pid_exists(run.driver):
+            which = f" --file {shlex.quote(file)}" if file else ""
+            text = f"Run {run.run_id} has no driver. If it still answers with this file of keys"
+            sys.stderr.write(f"{text}, `tessera keys list --run {run.run_id}{which}` tells its gateways.\n")
+
+
+def send_keys(file: KeyFile, run_id: str, address: str, owner_folder: str) -> None:
+    """Give a run's gateways the valid keys, as its driver would. Raises ConfigError."""
+    with connect(run_id, address, as_owner=True) as run:
         from actors.inference.driver_requests import ExchangeAccounts
         from orchestrator.inference.answering.participant_calls import answer_of
         from orchestrator.inference.answering.run_keys import signed_keys
 
-        owner = load_owner(run.run_id, options.owner, "give API keys", run.status())
+        owner = load_owner(run.run_id, owner_folder, "give API keys", run.status())
         keys = signed_keys(file.valid(), owner, run.run_id)
         calls = [actor.ask.remote(ExchangeAccounts(keys=keys)) for actor in run.actors().values()]
 

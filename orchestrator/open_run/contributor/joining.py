@@ -1,4 +1,4 @@
-"""`tessera join` with a public line: hands the role of a contributor to the runner."""
+"""Joins with a public line: hands the role of a contributor to the runner."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from orchestrator.open_run.contributor.system import ContributorMachine, Contrib
 from orchestrator.run.joining.background import Waiting, service_unit, start_in_background
 from orchestrator.run.joining.runner import join_checked
 from orchestrator.run.local.join_lock import TakenElsewhereError, present_joins
-from orchestrator.run.operate.join import How
+from orchestrator.run.operate.join import LaunchMode
 
 STOPPED = 130
 
@@ -38,7 +38,7 @@ def contribute(
     name: str,
     account_file: str,
     settings: Sequence[str],
-    how: How,
+    mode: LaunchMode,
     console: Console,
     block: str = "",
     system: ContributorSystem | None = None,
@@ -54,14 +54,14 @@ def contribute(
     own = limits_config(settings)
     use_proxy(own.mesh.proxy)
     machine = system or ContributorMachine("tessera join")
-    seat = "" if how is How.SERVICE else own_seat(line.run_id, is_restarted=machine.is_restarted)
+    seat = "" if mode is LaunchMode.SERVICE else own_seat(line.run_id, is_restarted=machine.is_restarted)
     known = stored_account() if name else None
-    if known and known.name != name and how is not How.SERVICE and (seat or present_joins(line.run_id)):
-        who = "All cards of this machine" if seat else "All machines with this home folder"
+    if known and known.name != name and mode is not LaunchMode.SERVICE and (seat or present_joins(line.run_id)):
+        who = "All GPUs of this machine" if seat else "All machines with this home folder"
         console.print(f"{who} contribute as {known.name}.")
         name = ""
     account = own_account(name, account_file)
-    if how is How.SERVICE:
+    if mode is LaunchMode.SERVICE:
         sys.stdout.write(service_unit(line.run_id, final_code=2))
         return 0
     folder = seat_folder(line.run_id, account, seat)
@@ -76,7 +76,7 @@ def contribute(
         seats = further_seats(seat)
         while True:
             try:
-                code = join_checked(folder, own, role, console, machine, only_check=how is How.BACKGROUND)
+                code = join_checked(folder, own, role, console, machine, only_check=mode is LaunchMode.BACKGROUND)
                 break
             except TakenElsewhereError:
                 if not (seat := next(seats, "")):
@@ -91,4 +91,4 @@ def contribute(
         return STOPPED
     finally:
         end_cards()
-    return start_in_background(line.run_id, folder.name, console) if how is How.BACKGROUND else code
+    return start_in_background(line.run_id, folder.name, console) if mode is LaunchMode.BACKGROUND else code

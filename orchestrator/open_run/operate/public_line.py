@@ -1,4 +1,4 @@
-"""`tessera ticket --public`: prints, closes or replaces the line with which anybody can join an open run."""
+"""Prints, closes or replaces the line with which anybody can join an open run."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import socket
 import sys
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.environment.installation.install_line import install_command
 from orchestrator.open_run.admission import preflight
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.run.control.run_connection import load_owner
 from orchestrator.run.local.active_runs import find_run
+from orchestrator.run.operate.ticket import installation_from
 
 
 def print_public_line(
@@ -26,10 +26,7 @@ def print_public_line(
         closes: close the line instead.
         replaces: close it, and print a new one.
     """
-    try:
-        install = install_command(source) if source else ""
-    except ValueError as error:
-        raise ConfigError(f"--source: {error}.") from None
+    install = installation_from(source)
     run_id = run_id or find_run("", "", as_owner=True)[1]
     key = load_owner(run_id, owner, "print its public line")
     files = OwnerFiles(key.folder)

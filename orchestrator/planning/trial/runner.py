@@ -1,4 +1,4 @@
-"""`tessera trial`: chooses a scale, trains what its folder lacks, and shows the result."""
+"""Runs a trial: chooses a scale, trains what its folder lacks, and shows the result."""
 
 from __future__ import annotations
 

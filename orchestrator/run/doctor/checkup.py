@@ -1,4 +1,4 @@
-"""`tessera doctor`: runs all checks and prints what they find."""
+"""Runs the checks of a machine, for `tessera doctor` and before it joins, and prints what they find."""
 
 from __future__ import annotations
 

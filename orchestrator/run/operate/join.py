@@ -1,4 +1,4 @@
-"""`tessera join`: takes part in a run that is under way, with a ticket and nothing else."""
+"""Takes part in a run that is under way, with a ticket and nothing else."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from orchestrator.run.joining.background import (
     start_in_background,
 )
 from orchestrator.run.joining.runner import join_checked
+from orchestrator.run.joining.system import RunningSystem
 from orchestrator.run.joining.ticket_config import is_renewed, joining_config, prepare
 from orchestrator.run.joining.ticket_holder import TicketHolder
 from orchestrator.run.participants.tickets import Ticket
-from tessera.process_system import ProcessSystem
 
 
-class How(StrEnum):
+class LaunchMode(StrEnum):
     """How a machine takes part."""
 
     HERE = "here"
@@ -32,7 +32,9 @@ class How(StrEnum):
     """Not now: print the systemd unit that does it."""
 
 
-def join_run(text: str, settings: Sequence[str], how: How, command_line: str, console: Console, block: str = "") -> int:
+def join_run(
+    text: str, settings: Sequence[str], mode: LaunchMode, system: RunningSystem, console: Console, block: str = ""
+) -> int:
     """Join the run of a ticket, and work until it ends or Ctrl+C; return the exit code.
 
     `tessera join` calls it for a ticket that is not a club's. To rejoin, as after a usage limit or a failure on waking
@@ -43,16 +45,15 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
     Args:
         text: the ticket.
         settings: this machine's own, as `key=value`.
-        how: in this terminal; in the background (returns once started); or only print a systemd unit.
-        command_line: recorded in the run's report.
+        mode: in this terminal; in the background (returns once started); or only print a systemd unit.
+        system: this machine, which starts the participant.
         console: for progress.
         block: from `--allow-part`: the custom parts whose code the user allows to run on this machine.
     """
     ticket = Ticket.decode(text, is_renewed)
     folder = joined_folder(ticket.run_id, ticket.name)
-    system = ProcessSystem(command_line)
     own = joining_config(ticket, prepare(ticket), settings)
-    if how is How.SERVICE:
+    if mode is LaunchMode.SERVICE:
         system.check_block(own, folder, block, console)
         sys.stdout.write(service_unit(ticket.run_id))
         return 0
@@ -60,5 +61,5 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
     def role(waiting: Waiting) -> TicketHolder:
         return TicketHolder(ticket, settings, waiting, system, block)
 
-    code = join_checked(folder, own, role, console, system, only_check=how is How.BACKGROUND)
-    return start_in_background(ticket.run_id, ticket.name, console) if how is How.BACKGROUND else code
+    code = join_checked(folder, own, role, console, system, only_check=mode is LaunchMode.BACKGROUND)
+    return start_in_background(ticket.run_id, ticket.name, console) if mode is LaunchMode.BACKGROUND else code

@@ -1,12 +1,11 @@
-"""What only the owner of a run can do: `tessera delegate`, `renew` and `revoke`."""
+"""What only a run's owner can do with tickets: name a delegate, renew them, and revoke them."""
 
 from __future__ import annotations
 
 import contextlib
-import difflib
 import shlex
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
@@ -15,24 +14,21 @@ from actors.interface.errors import reason
 from actors.interface.status import MeshStatus
 from actors.membership.revocations import MAX_REVOCATIONS, TOO_MANY
 from actors.membership.state.statements import revocation
-from actors.participant.storage.participant_folder import LOCK
-from actors.participant.storage.state_dir import DOOR
 from actors.steps.consensus.contributors import public_name
 from actors.transport.security.vouchers import Delegate
 from actors.transport.wire.errors import IdentityError
-from checkpoint.storage.file_lock import is_locked
-from checkpoint.storage.user_folders import absolute_path, checked_name
-from orchestrator.club.folder.host_record import Training
+from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.job_files import check_outside_job
 from orchestrator.config.run_config import ConfigError
-from orchestrator.environment.output.plain_names import visible
-from orchestrator.open_run.admission.door import folded
-from orchestrator.open_run.admission.files import DoorFiles
 from orchestrator.run.control.run_connection import connect, load_owner
+from sharding.extensions import Hook
 
 _TICKET_REMARK = "To let its owner join again, print another ticket."
 CONFIRM_S = 30.0
 """Time for the new certificates to come back by gossip."""
+BanRemarks = Callable[[Sequence[str], set[str], MeshStatus, Path], Mapping[str, str]]
+"""Says what a revocation means for each name. It gets those names, all that take part, and the owner's folder."""
+_BAN_REMARKS: Hook[BanRemarks] = Hook("orchestrator", "operate.hooks", "ban_remarks")
 
 
 def delegate(run_id: str, name: str, out: str, owner: str, console: Console, *, separate: bool = False) -> int:
@@ -97,23 +93,17 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
 
     Raises ConfigError without the owner's key, if no participant answers, or if the run keeps no more revocations.
     """
-    if not (address or owner) and (training := Training.find(run_id)) is not None:
-        if training.name in names:
-            raise ConfigError(f"{training.name} hosts {run_id}, and cannot be revoked.")
-        for name in names:
-            training.revoke(checked_name(name, "The name", is_person=True))
-        if not is_locked(training.folder / training.name / LOCK):
-            console.print(f"{', '.join(names)} cannot take part from the next start of {run_id} on.")
-            return 0
     with connect(run_id, address, as_owner=True) as connection:
         import ray
 
         before = connection.status()
-        taking_part = {one.name for one in before.participants}
+        taking_part = {member.name for member in before.participants}
         taking_part |= {name.partition("_")[0] for name in taking_part}  # delegates
-        taking_part |= {public_name(one.name) for one in getattr(before, "contributors", ())}
+        taking_part |= {public_name(member.name) for member in before.contributors}
         key = load_owner(connection.run_id, owner, "revoke invitations", before)
-        at_door = _names_at_door(key.folder)  # the door forgets those whom it bans
+        remarks = dict.fromkeys(names, _TICKET_REMARK)
+        for ban_remarks in _BAN_REMARKS.all():  # asked first, since an admission server forgets those whom it bans
+            remarks |= ban_remarks(names, taking_part, before, key.folder)
         statements = [revocation(connection.run_id, name, key.sign) for name in names]
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):
@@ -123,11 +113,9 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
                 f"Not all of them are revoked: a run keeps at most {MAX_REVOCATIONS:,} revocations. "
                 "Resume it from a checkpoint, with new tickets."
             )
-        is_open = at_door is not None or bool(getattr(before, "contributors", ()))
         for name in names:
             what = "is removed from the run" if name in taking_part else "does not take part now, and cannot join"
-            remark = _ban_remark(name, taking_part | (at_door or set())) if is_open else _TICKET_REMARK
-            console.print(f"{name} {what}. {remark}")
+            console.print(f"{name} {what}. {remarks[name]}")
         if warning := _lost_quorum(before, connection.run_id, names):
             console.print(warning)
     return 0
@@ -144,22 +132,3 @@ def _lost_quorum(status: MeshStatus, run_id: str, names: Sequence[str]) -> str:
         f"That leaves {len(remaining)} of {len(status.votes)} votes, and {status.quorum} must agree. "
         f"So the run pauses. `{command}` lets it go on."
     )
-
-
-def _names_at_door(owner_folder: Path) -> set[str] | None:
-    """Return the names of all who have been admitted by the owner's door, or wait there; None without a door."""
-    if not (owner_folder / DOOR).exists():
-        return None
-    with contextlib.suppress(ConfigError, OSError):  # the ban matters more than the remark
-        state = DoorFiles(owner_folder / DOOR).load()
-        return {*state.spellings.values(), *(entry.applicant.name for entry in state.entries)}
-    return set()
-
-
-def _ban_remark(name: str, known: Collection[str]) -> str:
-    spellings = {folded(spelling): spelling for spelling in known}
-    if folded(name) in spellings:
-        return "The ban is for good."
-    close = difflib.get_close_matches(folded(name), spellings, n=1)
-    guess = f" Did you mean {visible(spellings[close[0]])}?" if close else ""
-    return f"This site knows nobody of that name, so this may ban only the name.{guess}"

@@ -1,4 +1,4 @@
-"""`tessera pardon`: the owner lets a member that was removed for wrong work take part again."""
+"""How the owner lets a member that was removed for wrong work take part again."""
 
 from __future__ import annotations
 

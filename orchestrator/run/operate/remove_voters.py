@@ -1,4 +1,4 @@
-"""`tessera remove-voters`: lets a run continue that has permanently lost the majority of its voters.
+"""Lets a run continue that has permanently lost the majority of its voters.
 
 The quorum keeps two halves of a partitioned mesh from training two models. A removal signed by the run's owner replaces
 it for one view: the named participants lose their votes, and a majority of the others decides.

@@ -1,15 +1,16 @@
-"""`tessera status`: shows a run's mesh as one of its participants sees it."""
+"""Shows a run's mesh as one of its participants sees it."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import json
-import os
 import re
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Protocol
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -17,11 +18,9 @@ from rich.text import Text
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import joined_folders
-from orchestrator.club.switching.status import status_lines
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.standard_streams import has_reader
-from orchestrator.open_run.contributor.display import standing_line
 from orchestrator.run.control.run_connection import RunConnection, connect
 from orchestrator.run.local.active_runs import find_report, find_run
 from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting_joins
@@ -29,10 +28,28 @@ from orchestrator.run.local.orphans import command_settings
 from orchestrator.run.slurm.waiting_jobs import waiting_jobs
 from orchestrator.telemetry.incidents.incident import about
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
+from sharding.extensions import Hook
 
 WATCH_INTERVAL_S = 1.0
-PAGE_INTERVAL_S = 15.0
 _LIKE_A_HOST = re.compile(r"[\w.-]+:\d+(/|$)|[\w-]+(\.[\w-]+)+/")
+
+
+class ShowStored(Protocol):
+    """Shows what this machine's files say about a run whose participants are out of reach."""
+
+    def __call__(self, run_id: str, via: str, *, as_json: bool, watch: bool, console: Console) -> bool:
+        """Return whether there was something to show. The arguments are those of `show_status`."""
+
+
+_SHOW_STORED: Hook[ShowStored] = Hook("orchestrator", "operate.hooks", "show_stored_status")
+_HIGHLIGHTS: Hook[Callable[[RunConnection, MeshStatus], str]] = Hook(
+    "orchestrator", "operate.hooks", "status_highlight"
+)
+"""Returns a sentence that stands below the tables, also while they are watched; empty for none."""
+_CREDIT: Hook[Callable[[Path], str]] = Hook("orchestrator", "operate.hooks", "credit_line")
+"""Returns a sentence about the credit of the participant with this folder; empty for none."""
+_FURTHER_LINES: Hook[Callable[[str, MeshStatus], Iterable[str]]] = Hook("orchestrator", "operate.hooks", "status_lines")
+"""Returns the lines that follow a status which is printed once. It gets the run id."""
 
 
 def show_status(
@@ -41,30 +58,20 @@ def show_status(
     """Print the status of a run, once or every second until the run ends; return the exit code.
 
     Args:
-        run_id: empty for the newest run. With the URL of a public page, the exit code says whether the run is healthy.
+        run_id: empty for the newest run.
         address: of the run's Ray cluster; empty to look it up by the run id.
         via: name of the participant to ask; empty for the first one that answers.
         as_json: print JSON instead of tables.
-        watch: repeat every second, or for a page as often as it is written.
+        watch: repeat every second.
         console: for the tables.
         verbose: show the figures of the protocol also for a club.
 
     Raises ConfigError if the run cannot be reached.
     """
-    if _may_be_page(run_id):
-        from orchestrator.open_run.public_page.health import is_page, page_status
-
-        if is_page(run_id):
-            code = page_status(run_id, console, as_json)
-            with contextlib.suppress(KeyboardInterrupt):
-                while watch and has_reader(console):
-                    time.sleep(PAGE_INTERVAL_S)
-                    code = page_status(run_id, console, as_json)
-            return code
     joins = [] if address else present_joins(run_id)
-    for one in () if address or as_json else waiting_joins(run_id):
-        console.print(one.sentence)
-    for line in filter(None, (standing_line(join.folder) for join in joins if not as_json)):
+    for join in () if address or as_json else waiting_joins(run_id):
+        console.print(join.sentence)
+    for line in () if as_json else _credit_lines([join.folder for join in joins]):
         console.print(line)
     jobs = [] if address or as_json else waiting_jobs(run_id)
     for line in jobs:
@@ -74,11 +81,12 @@ def show_status(
         asked = find_run(run_id, address)[1] if joins else run_id
         _show(run_id, address, via, as_json=as_json, watch=watch, console=console, verbose=verbose)
     except ConfigError:
-        if not address and _show_stored(run_id, via, as_json=as_json, watch=watch, console=console):
-            return 0
+        for show_stored in [] if address else _SHOW_STORED.all():
+            if show_stored(run_id, via, as_json=as_json, watch=watch, console=console):
+                return 0
         if jobs:  # their participants are on other nodes, or do not run
             return 0
-        joins = [one for one in joins if asked in ("", one.folder.parent.name) and via in ("", one.folder.name)]
+        joins = [join for join in joins if asked in ("", join.folder.parent.name) and via in ("", join.folder.name)]
         if not joins:
             if _LIKE_A_HOST.match(run_id):
                 raise ConfigError(
@@ -91,31 +99,13 @@ def show_status(
     return 0
 
 
-def _show_stored(run_id: str, via: str, *, as_json: bool, watch: bool, console: Console) -> bool:
-    """Show what a member's folder knows of a club whose participant is out of reach; return whether there is one."""
-    if not joined_folders(run_id):
-        return False
-    from orchestrator.club.operate.stored_status import stored_status
-
-    shown = None
-    with contextlib.suppress(KeyboardInterrupt):
-        while (status := stored_status(run_id, via)) is not None:
-            if as_json:
-                sys.stdout.write(json.dumps(status.as_json(), indent=None if watch else 1) + "\n")
-                sys.stdout.flush()
-            elif status != shown:
-                lines = [*status.lines(), *status_lines(run_id)]
-                console.print("\n".join(lines))
-            shown = status
-            if not watch or status.phase == "finished" or not has_reader(console):
-                break
-            time.sleep(WATCH_INTERVAL_S)
-    return shown is not None
+def _credit_lines(folders: Sequence[Path]) -> list[str]:
+    return [line for folder in folders for credit in _CREDIT.all() if (line := credit(folder))]
 
 
 def _refuse_for_absent_contributor(run_id: str) -> None:
     """Raise ConfigError with her credit if this machine has only contributed, and its command has ended."""
-    lines = list(filter(None, map(standing_line, joined_folders(run_id))))
+    lines = _credit_lines(joined_folders(run_id))
     if not lines:
         return
     try:
@@ -124,14 +114,9 @@ def _refuse_for_absent_contributor(run_id: str) -> None:
         raise ConfigError(f"This machine does not take part now. `tessera join` brings it back. {lines[-1]}") from None
 
 
-def _may_be_page(text: str) -> bool:
-    """A run id needs none of the page's modules, which take a second to load."""
-    return "/" in text or os.path.exists(text)
-
-
 def _show_joins(joins: Sequence[RunningJoin], *, as_json: bool) -> None:
     """Show commands that have no participant now. Raises ConfigError unless one of them waits."""
-    waiting = next((one for one in joins if one.why_waiting), None)
+    waiting = next((join for join in joins if join.why_waiting), None)
     if waiting is None:
         raise ConfigError(f"{joins[0].sentence} Its participant does not answer: it may be starting. Try again soon.")
     if as_json:
@@ -149,19 +134,18 @@ def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, co
         else:
             status = _status(connection)
             console.print(_picture(connection, status, verbose=verbose))
-            for line in status_lines(connection.run_id) if status.hosted else ():
-                console.print(line)
+            for further_lines in _FURTHER_LINES.all():
+                for line in further_lines(connection.run_id, status):
+                    console.print(line)
             if status.hosted and not address and (report := find_report(connection.run_id)) is not None:
                 console.print(f"Report: {report / 'report.html'}")
 
 
 def _picture(connection: RunConnection, status: MeshStatus, *, verbose: bool) -> RenderableType:
     tables = render_status(status, is_plain=status.hosted and not verbose)
-    if status.is_open:
-        from orchestrator.planning.present_gain import gain_sentence, present_gain
-
-        if (gain := present_gain(from_yaml(connection.config_text()), status)) is not None:
-            tables = Group(tables, Text(gain_sentence(gain), "bold"))
+    for highlight in _HIGHLIGHTS.all():
+        if sentence := highlight(connection, status):
+            tables = Group(tables, Text(sentence, "bold"))
     if not status.without_driver_s or status.phase in ("finished", "failed", "stopped"):
         return tables
     warning = missing_without_driver(from_yaml(connection.config_text()), status.without_driver_s)

@@ -1,4 +1,4 @@
-"""`tessera stop` ends a run after a checkpoint; `tessera leave` lets participants leave one that continues."""
+"""Ends a run after a checkpoint, or lets participants leave one that continues."""
 
 from __future__ import annotations
 
@@ -17,29 +17,19 @@ from actors.limits.allowance import LEAVE
 from actors.participant.storage.state_dir import NOTICE, joined_folder
 from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.contributors import public_name
-from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.host_record import Training, hosted_here
-from orchestrator.club.folder.start import FOLLOWING, RESTART_S
-from orchestrator.club.network.asking import NETWORK, Network
-from orchestrator.club.short_visits import exchange_mail, send_mail
-from orchestrator.club.switching.stopping import post_stop, stops_by_mail
 from orchestrator.config.loading import from_yaml
-from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.run_config import ConfigError
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.control.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s, wait_for_stop
-from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.local.join_lock import LOCK, RunningJoin, running_join, seat_here
 from orchestrator.run.local.local_cluster import keep_local_cluster
 from orchestrator.run.local.run_claim import is_under_way
-from orchestrator.run.local.shared_home import Place
 from orchestrator.run.participants.calls import answers_in_time
-from orchestrator.telemetry.incidents.incident import names as listed
 
 GRACE_S = 40.0
 """Time that the processes of a run have to end by themselves once it has stopped. Those that remain are killed."""
 POLL_S = 0.25
-STARTING_POLL_S = 2.0
 REASON = "stopped by `tessera stop`"
 ENDED = (RunPhase.STOPPED, RunPhase.FINISHED, RunPhase.FAILED)
 LEAVE_S = 120.0
@@ -53,12 +43,6 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
 
     Raises ConfigError if the run has no participant on this cluster, or only some with tickets.
     """
-    training = None if address else hosted_here(run_id)
-    club = None if address else _club_with_cuts(run_id, training)
-    if club is not None:
-        return stop_labs(club, console.print, time.time())
-    if training is not None and _settled_command(training.folder) is not None:
-        return _stop_club(training, console)
     with connect(run_id, address, as_owner=True) as connection:
         import ray
 
@@ -67,7 +51,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         is_waiting = not actors and bool(connection.driver_waits())
         connection.stop_driver()
         if is_waiting:
-            _wait_while(lambda: bool(connection.driver_waits()))
+            wait_while(lambda: bool(connection.driver_waits()))
             console.print(f"Run {run_id} has stopped. It was waiting for nodes")
             return 0
         if not actors:
@@ -88,12 +72,12 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
             from orchestrator.run.mirror.control import wait_for_mirror
 
             wait_for_mirror(config.checkpoint, console.print)
-        _wait_while(lambda: bool(connection.actors()))
+        wait_while(lambda: bool(connection.actors()))
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):
                 ray.kill(actor, no_restart=True)
     if config and config.site.starts_all:  # so that the next command can continue in its store
-        _wait_while(lambda: is_under_way(run_id))
+        wait_while(lambda: is_under_way(run_id))
     console.print(f"Run {run_id} has stopped")
     if config and not config.site.trains:
         return 0
@@ -105,31 +89,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     return 0
 
 
-def _club_with_cuts(run_id: str, training: Training | None) -> ClubFolder | None:
-    """Return the club that the user means, if its labs switch between cuts. Only its name selects another lab's."""
-    if training is None and not run_id:
-        return None
-    clubs = ClubFolder.all(run_id) if training is None else [ClubFolder.at(training.folder)]
-    club = next((club for club in clubs if club is not None and stops_by_mail(club)), None)
-    if club is not None and _settled_command(club.folder) is None:
-        with contextlib.suppress(ConfigError):  # no run is under way
-            find_run(club.notice.run_id, "", as_owner=True)
-            return None  # that is another run of the same name, such as a trial with the club's config
-    return club
-
-
-def stop_labs(club: ClubFolder, say: Callable[[str], None], now: float, network: Network = NETWORK) -> int:
-    """Send the host's word to labs with several cuts, without waiting. Raises ConfigError at another lab."""
-    club = exchange_mail(club, network)  # another lab may have become the host
-    post_stop(club, now)
-    say(
-        f"Run {club.notice.run_id} writes a checkpoint, and then its jobs end. A requeued job ends when it starts, and "
-        "one that has never run has to be cancelled. The same commands continue the run."
-    )
-    return send_mail(club, say, network)
-
-
-def _settled_command(folder: Path) -> RunningJoin | None:
+def settled_command(folder: Path) -> RunningJoin | None:
     """Return a member's command. Between two runs it replaces its process and has no lock, so that is awaited."""
 
     def is_without_lock() -> bool:
@@ -139,109 +99,8 @@ def _settled_command(folder: Path) -> RunningJoin | None:
             return is_command and running_join(folder) is None
         return False
 
-    _wait_while(is_without_lock)
+    wait_while(is_without_lock)
     return running_join(folder)
-
-
-def _stop_club(training: Training, console: Console) -> int:
-    """The members hear of a stop only within a run, so one that is just starting is awaited first."""
-    say = console.print
-    folder = training.folder
-    job = _scheduled_job(folder)
-    # A step of the host's job cannot wait for that to end: the scheduler would abort it.
-    is_in_job = bool(job) and job == Place.here().job
-    if job and not is_in_job:
-        _check_within_reach(training, job)
-    while True:
-        status = _started_run(training, say)
-        if (host := _settled_command(folder)) is None:
-            break
-        if host.why_waiting:
-            (folder / LEAVE).touch()
-            if is_in_job:
-                say(f"The host of {training.run_id} stops, and job {job} then ends. Its tickets stay valid.")
-                return 0
-            _wait_while(lambda: running_join(folder) is not None)
-            say(f"The host of {training.run_id} has stopped. Its tickets stay valid.")
-            say("Members who wait for this machine go on waiting, until they end their commands with Ctrl+C.")
-            return 0
-        if is_in_job:
-            _ask_to_stop(training, save=True)
-        else:
-            _stop_hosted(training, console)
-        if status is not None and status.away:
-            say(f"The stop has not reached {listed(sorted(status.away))}. Where a command still runs, Ctrl+C ends it.")
-        if is_in_job:
-            say(f"Run {training.run_id} writes a checkpoint, and then its jobs end. The same commands continue it.")
-            return 0
-        # If the run has just ended by itself, the command goes on with the next one, which is then stopped.
-    say(f"Run {training.run_id} has stopped. The same commands continue it.")
-    return 0
-
-
-def _scheduled_job(folder: Path) -> str:
-    """Return the id of the job in which a member's command runs; empty if there is none."""
-    join = running_join(folder)
-    return "" if join is None else (join.elsewhere or Place.here()).job
-
-
-def _check_within_reach(training: Training, job: str) -> None:
-    """Raise ConfigError on a login node, unless the host's job only waits. That one is stopped through its folder."""
-    if (host := running_join(training.folder)) is None or host.why_waiting or host.elsewhere is None:
-        return
-    try:
-        find_run(training.run_id, "")
-    except ConfigError:
-        raise ConfigError(
-            f"The host of {training.run_id} runs in {host.elsewhere}. Stop the run there, with "
-            f"`srun --jobid={job} --overlap --nodes=1 --ntasks=1 tessera stop {training.run_id}`."
-        ) from None
-
-
-def _started_run(training: Training, say: Callable[[str], object]) -> MeshStatus | None:
-    """Return the status of the host's run, if she has one. While it starts, wait as long as that usually takes."""
-    has_told = False
-    while (host := _settled_command(training.folder)) is not None and host.why_waiting in ("", FOLLOWING.rstrip(".")):
-        status = None
-        if not host.why_waiting:
-            with contextlib.suppress(ConfigError), connect(training.run_id, "", as_owner=True) as connection:
-                status = connection.status()
-        # The command writes this file when it starts, and when it begins or ends a wait.
-        is_overdue = abs(time.time() - (training.folder / LOCK).stat().st_mtime) >= RESTART_S
-        if is_overdue or (status is not None and status.phase != RunPhase.STARTING):
-            return status
-        if not has_told:
-            has_told = True
-            say("The club is starting a run. This waits a moment for the members, so that they hear of the stop.")
-        time.sleep(STARTING_POLL_S)
-    return None
-
-
-def _ask_to_stop(training: Training, *, save: bool) -> RunConfig:
-    with connect(training.run_id, "", as_owner=True) as connection:
-        actors = connection.actors().values()
-        texts = answers_in_time([actor.config_text.remote() for actor in actors], ANSWER_S)
-        if not texts:
-            raise ConfigError(f"The host of {training.run_id} does not answer. It may be starting: try again.")
-        answers_in_time([actor.stop.remote(REASON, save=save) for actor in actors], ANSWER_S)
-    return from_yaml(texts[0])
-
-
-def _stop_hosted(training: Training, console: Console) -> None:
-    """Wait for the host's command without a connection: its Ray ends with it, and would take this process along."""
-
-    def has_ended() -> bool:
-        time.sleep(POLL_S)
-        return running_join(training.folder) is None
-
-    config = _ask_to_stop(training, save=True)
-    console.print(f"Stopping run {training.run_id} for all its members")
-    if not wait_for_stop(config, has_ended, last_checkpoint_limit_s(config) + GRACE_S, console):
-        with contextlib.suppress(ConfigError):  # it has ended meanwhile
-            _ask_to_stop(training, save=False)
-        _wait_while(lambda: not has_ended())
-    if not has_ended():
-        raise ConfigError(f"The host of {training.run_id} has not ended yet. Its terminal says what it waits for.")
 
 
 class _Watch:
@@ -283,7 +142,8 @@ def _last_news(status: MeshStatus) -> float:
     return status.events[-1].time if status.events else 0.0
 
 
-def _wait_while(condition: Callable[[], bool]) -> None:
+def wait_while(condition: Callable[[], bool]) -> None:
+    """Poll until the condition is false, for `GRACE_S` at most."""
     deadline = time.monotonic() + GRACE_S
     while condition() and time.monotonic() < deadline:
         time.sleep(POLL_S)
@@ -298,7 +158,7 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
     """
     for name in list(names):
         folder = joined_folder(run_id, seat_here(run_id, public_name(name)))
-        if (join := _settled_command(folder)) is not None:
+        if (join := settled_command(folder)) is not None:
             (join.folder / LEAVE).touch()
             is_free = join.why_waiting or (join.folder / NOTICE).exists()
             when = "now" if is_free else "when its work is done and its stage has another replica"

@@ -1,12 +1,11 @@
-"""`tessera ticket`: lets one more participant join a run, from any machine."""
+"""Prints the tickets with which further participants join a run that is under way."""
 
 from __future__ import annotations
 
 import secrets
 import sys
-import time
-from collections.abc import Callable, Collection
-from dataclasses import replace
+from collections.abc import Collection
+from dataclasses import dataclass
 
 import yaml
 from pydantic import TypeAdapter
@@ -20,103 +19,95 @@ from actors.transport.wire.errors import IdentityError
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.artifacts.trustee.sealed_run import readers
-from orchestrator.club.folder.host_record import Training, checked_person, free_name, hosted_here, person_group
-from orchestrator.club.guest import HOSTED
-from orchestrator.club.succession import is_succeeded
-from orchestrator.club.tickets import hosted_ticket
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.install_line import install_command
 from orchestrator.run.control.run_connection import connect, is_other_owner, load_owner
-from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
+from orchestrator.run.participants.guest_store import shared_service, store_settings
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
+from orchestrator.run.participants.people import checked_person, free_name, person_group
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.secret_arguments import STANDARD_INPUT
 from orchestrator.run.participants.site_shares import site_group
-from orchestrator.run.participants.tickets import Ticket, reachable_addresses
+from orchestrator.run.participants.tickets import HOSTED, Settings, Ticket, reachable_addresses
 
 ANSWER_S = 10.0
 MAX_MACHINES = 64
 
 
-def print_ticket(
-    run_id: str,
-    address: str,
-    owner: str,
-    days: int,
-    machines: int = 1,
-    delegate: str = "",
-    site: str = "",
-    person: str = "",
-    source: str = "",
-    renews: bool = False,
-    now: Callable[[], float] = time.time,
-) -> int:
-    """Print the command with which somebody joins the run; return the exit code.
+@dataclass(frozen=True)
+class TicketOptions:
+    """The flags of `tessera ticket`. Raises ConfigError for those that cannot be used."""
 
-    Args:
-        run_id: id of the run; empty for the newest one of this machine.
-        address: of its Ray cluster; empty to look it up by the run id.
-        owner: folder with the owner's key; empty for the folder in which the run created it.
-        days: that the ticket is valid.
-        machines: number of tickets. Together they get the share of the model that one participant may hold.
-        delegate: folder with a delegate's key, which signs instead of the owner's.
-        site: for whose share they count; empty for one of their own.
-        person: who gets them, which names the participants; empty for made-up names.
-        source: a git URL or a wheel of Tessera. A second line then installs it before it joins.
-        renews: print a ticket for the machine that has this name in a club already, whose certificate has ended.
-        now: returns the Unix time.
+    run: str
+    """The run's id; empty for the newest run of this machine."""
+    name: str = ""
+    """The person who gets the tickets, after whom the participants are named; empty for made-up names."""
+    days: int = 90
+    """How long a ticket is valid."""
+    machines: int = 1
+    """The number of tickets. Together they get the share of the model that one participant may hold."""
+    site: str = ""
+    """The site for whose share they count; empty for a share of their own."""
+    source: str = ""
+    """A git URL or a wheel of Tessera. A second line then installs it before it joins."""
+    owner: str = ""
+    """The folder with the owner's key; empty for the folder in which the run created it."""
+    delegate: str = ""
+    """The folder with a delegate's key, which signs instead of the owner's."""
+    address: str = ""
+    """The address of the run's Ray cluster; empty to look it up by the run id."""
+
+    def __post_init__(self) -> None:
+        if not (1 <= self.machines <= MAX_MACHINES and 1 <= self.days <= DAYS):
+            raise ConfigError(f"--machines has to be from 1 to {MAX_MACHINES}, and --days from 1 to {DAYS}.")
+        if self.site and self.delegate:
+            raise ConfigError("--site is for the run's owner. The tickets of a delegate count for the delegate.")
+
+
+def installation_from(source: str) -> str:
+    """Return the command that installs Tessera from `--source`; empty without one. Raises ConfigError."""
+    try:
+        return install_command(source) if source else ""
+    except ValueError as error:
+        raise ConfigError(f"--source: {error}.") from None
+
+
+def print_tickets(options: TicketOptions) -> None:
+    """Print the commands with which somebody joins the run.
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
-    if not (1 <= machines <= MAX_MACHINES and 1 <= days <= DAYS):
-        raise ConfigError(f"--machines has to be from 1 to {MAX_MACHINES}, and --days from 1 to {DAYS}.")
-    if site and delegate:
-        raise ConfigError("--site is for the run's owner. The tickets of a delegate count for the delegate.")
-    try:
-        install = install_command(source) if source else ""
-    except ValueError as error:
-        raise ConfigError(f"--source: {error}.") from None
-    holder = site_group(site) if site else ""
-    person = person and checked_person(person)
-    if not (address or owner or delegate) and (training := hosted_here(run_id)) is not None:
-        if is_succeeded(training):
-            raise ConfigError(
-                f"This machine does not host {training.run_id} any more. Its new host prints the tickets."
-            )
-        use_by = round(now() + days * 86400)
-        if renews:
-            return _print_renewal(training, person, use_by, holder)
-        return _print_hosted(training, person, machines, use_by, holder, install)
-    if renews:
-        raise ConfigError("--renew is for the host of a club. `tessera renew` extends the tickets of other runs.")
-    if person and not (site or delegate):
+    install = installation_from(options.source)
+    holder = site_group(options.site) if options.site else ""
+    person = options.name and checked_person(options.name)
+    if person and not (options.site or options.delegate):
         holder = person_group(person)
-    with connect(run_id, address, as_owner=True) as connection:
+    with connect(options.run, options.address, as_owner=True) as connection:
         status = connection.status()
-        found = _issuer(connection.run_id, owner, delegate, status)
+        found = _issuer(connection.run_id, options.owner, options.delegate, status)
         config_text = connection.config_text()
         in_lan = connection.listen_in_lan()
     if in_lan:
-        hosts = ", ".join(sorted({split_address(one)[0] for one in in_lan.values()}))
+        hosts = ", ".join(sorted({split_address(address)[0] for address in in_lan.values()}))
         sys.stderr.write(f"Until the run ends, its participants also listen at {hosts}, for other machines.\n")
-    taken = {one.name for one in status.participants}
+    taken = {member.name for member in status.participants}
     config = yaml.safe_load(config_text)
-    group = secrets.token_hex(8) if machines > 1 else ""
-    is_contributor = bool(config["layout"].get("reserved_stages")) and not site
+    group = secrets.token_hex(8) if options.machines > 1 else ""
+    is_contributor = bool(config["layout"].get("reserved_stages")) and not options.site
     if is_contributor:
         holder = ""
         sys.stderr.write("This run is open, so the ticket makes a contributor. With --site, it makes a founder.\n")
     checkpoint = TypeAdapter(CheckpointConfig).validate_python(config["checkpoint"])
-    settings = HOSTED
+    settings: Settings = HOSTED
     if is_contributor:
         settings = shared_settings(config_text)
     elif not config["mesh"].get("hosted"):
         sys.stderr.write(f"{readers(checkpoint)}\n")
         settings = shared_settings(config_text) | store_settings(checkpoint, lambda line: sys.stderr.write(f"{line}\n"))
     prefix = f"{found.name}_" if isinstance(found, Delegate) else ""
-    for _ in range(machines):
-        taken.add(name := free_name(prefix + person, taken) if person else _new_name(connection.run_id, taken, prefix))
+    for _ in range(options.machines):
+        taken.add(name := free_name(prefix + person, taken) if person else new_name(connection.run_id, taken, prefix))
         ticket = Ticket(
             connection.run_id,
             name,
@@ -124,50 +115,23 @@ def print_ticket(
             RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
             reachable_addresses(status, in_lan),
             chain_as_der(found.ca_pem),
-            Voucher.issue(found, name, connection.run_id, days, group, holder),
+            Voucher.issue(found, name, connection.run_id, options.days, group, holder),
             status.view_decision,
             shared_service(settings),
             adapts=config.get("local", {}).get("dtype") == "auto",
         )
-        _explain(ticket, config["mesh"]["profile"])
-        _print_commands(ticket, install)
-    return 0
+        explain(ticket, config["mesh"]["profile"])
+        print_commands(ticket, install)
 
 
-def _print_hosted(training: Training, person: str, machines: int, use_by: int, holder: str, install: str = "") -> int:
-    """Print tickets from the files of a training run, so that its host need not run."""
-    person = training.person_of(person or _new_name(training.run_id, training.invited()))
-    if url := training.asked.get(URL):
-        sys.stderr.write(f"{rights_advice(shared_url(url))}\n")
-    for _ in range(machines):
-        name = training.invite(person)
-        if name != person:
-            sys.stderr.write(f"This is a further machine of {person}. Together they get one share of the model.\n")
-        ticket = hosted_ticket(training, name, use_by, holder or person_group(person))
-        _explain(ticket, "wan")
-        _print_commands(ticket, install)
-    return 0
-
-
-def _print_renewal(training: Training, name: str, use_by: int, holder: str) -> int:
-    known = next((one for one in training.invited() if one.lower() == name.lower()), None)
-    if known is None:
-        raise ConfigError(f"--renew needs the --name of a ticket: {', '.join(training.invited()) or 'there is none'}.")
-    ticket = hosted_ticket(training, known, use_by, holder or person_group(training.person_of(known)))
-    sys.stderr.write(
-        f"{known} runs this in place of her old command, on the same machine. She keeps all that she has.\n"
-    )
-    sys.stdout.write(_join_line(replace(ticket, renews=True)))
-    return 0
-
-
-def _join_line(ticket: Ticket) -> str:
+def join_line(ticket: Ticket) -> str:
     """Shells have `echo` built in, so no process gets the ticket as an argument. The quotes survive a wrapped line."""
     return f"echo -n '{ticket.encode()}' | tessera join {STANDARD_INPUT}\n"
 
 
-def _print_commands(ticket: Ticket, install: str) -> None:
-    join = _join_line(ticket)
+def print_commands(ticket: Ticket, install: str) -> None:
+    """Print the command that joins, and with `install` a second one that runs that first."""
+    join = join_line(ticket)
     if install:
         sys.stderr.write("The second line is for a machine without Tessera. It first installs uv, Python and torch.\n")
     else:
@@ -189,14 +153,15 @@ def _issuer(run_id: str, owner: str, delegate: str, status: MeshStatus) -> Owner
     return found
 
 
-def _new_name(run_id: str, taken: Collection[str], prefix: str = "") -> str:
+def new_name(run_id: str, taken: Collection[str], prefix: str = "") -> str:
+    """Return a made-up name that is not taken."""
     while True:
         (name,) = participant_names(f"{run_id} {secrets.token_hex(8)}", 1)
         if prefix + name not in taken:
             return prefix + name
 
 
-def _explain(ticket: Ticket, profile: str) -> None:
+def explain(ticket: Ticket, profile: str) -> None:
     """Say on standard error what the ticket is, so that standard output has only the command."""
     until = f"if it is first used by {ticket.expiry:%Y-%m-%d}" if ticket.use_by else f"until {ticket.expiry:%Y-%m-%d}"
     lines = [

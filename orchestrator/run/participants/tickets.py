@@ -37,6 +37,8 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 Settings = Mapping[str, Any]
 """Key such as `train.steps` -> value."""
+HOSTED: Settings = {"mesh.hosted": True}
+"""All settings of a club's ticket. The others come with the notice."""
 
 
 def is_ticket(text: str) -> bool:

@@ -1,4 +1,4 @@
-"""`tessera reference`: the same training run in one process, with the same kind of report."""
+"""Drives a training run in one process, which writes the same kind of report as any other."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.cli.arguments import argument_parser, handler_of, parse_arguments
+from orchestrator.cli.arguments import argument_parser, parse_arguments
 from orchestrator.cli.overview import subcommands
 from orchestrator.environment.output.console import PlainConsole
 
@@ -18,7 +18,7 @@ def test_no_two_commands_share_a_handler() -> None:
 def test_pause_and_resume_differ(command: str, resumes: bool, monkeypatch) -> None:
     monkeypatch.setattr("orchestrator.run.joining.background.pause", lambda run, console, resume: (run, resume))
     options = parse_arguments([command, "club"])
-    assert handler_of(options)(options, PlainConsole()) == ("club", resumes)
+    assert options.handler(options, PlainConsole()) == ("club", resumes)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The `tessera` command: help texts, renamed commands, and errors."""
+"""The `tessera` command: help texts and errors."""
 
 from __future__ import annotations
 
@@ -83,15 +83,14 @@ def test_python_m_orchestrator_calls_itself_tessera() -> None:
     assert done.stderr.startswith("usage: tessera ") and "orchestrator" not in done.stderr
 
 
-def test_the_old_name_of_a_command_works_with_its_flags_and_a_warning(capsys, monkeypatch) -> None:
+def test_remove_voters_passes_its_flags_on(monkeypatch) -> None:
     calls = []
     monkeypatch.setattr(
         "orchestrator.run.operate.remove_voters.remove_voters",
         lambda *given, assume_yes, console: calls.append((*given, assume_yes)) or 0,
     )
-    assert main(["drop", "some-run", "ann", "--owner", "keys", "--yes", "--address", "auto"]) == 0
+    assert main(["remove-voters", "some-run", "ann", "--owner", "keys", "--yes", "--address", "auto"]) == 0
     assert calls == [("some-run", "auto", ["ann"], "keys", True)]
-    assert capsys.readouterr().err == "tessera: warning: `drop` is now called `tessera remove-voters`.\n"
 
 
 @pytest.mark.parametrize(
@@ -147,4 +146,6 @@ def test_the_reference_does_not_resume(capsys: pytest.CaptureFixture[str]) -> No
 def test_the_help_begins_with_the_commands_of_a_run_on_ones_own_cluster(capsys):
     with contextlib.suppress(SystemExit):
         main(["--help"])
-    assert re.findall(r"^    ([a-z-]+) ", capsys.readouterr().out, re.MULTILINE)[:3] == ["train", "status", "export"]
+    text = capsys.readouterr().out
+    assert re.findall(r"^    ([a-z-]+) ", text, re.MULTILINE)[:4] == ["train", "simulate", "status", "export"]
+    assert re.search(r"(?s)\nOn a Ray cluster:.*\nAcross labs:.*\nIn an open run:.*\nIn a club:", text)

@@ -19,7 +19,7 @@ from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.members import kept_here, member_key
 from orchestrator.artifacts.verification.people import people_of
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.host_record import Training, person_group
+from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.settings import DEFAULTS
 from orchestrator.club.folder.stored_state import is_unconfirmed
 from orchestrator.club.formats.notice import Application
@@ -29,6 +29,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.config.validation import validated
 from orchestrator.planning.offers import Offer
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
+from orchestrator.run.participants.people import person_group
 from orchestrator.run.participants.tickets import Ticket
 from tests.releases.clubs import site_folder
 

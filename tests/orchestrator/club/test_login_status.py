@@ -13,8 +13,8 @@ from actors.interface.status import AwaitedStatus, RunPhase
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.progress_note import ProgressNotes
 from orchestrator.club.folder.stored_state import mark_finished
+from orchestrator.club.operate import host_stop
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.operate import stop
 from tests.orchestrator.club.login_nodes import advised
 from tests.orchestrator.telemetry.runs import status as mesh_status
 from tests.releases.labs import LOSSES, RELAY, site_folder
@@ -97,8 +97,8 @@ def test_a_job_that_cannot_reach_the_relay_names_it_once(trained):
 
 def test_a_stop_is_sent_from_the_login_node_into_the_job_where_it_does_not_await_its_own_end(trained, monkeypatch):
     asked = []
-    monkeypatch.setattr(stop, "_started_run", lambda *_: None)
-    monkeypatch.setattr(stop, "_ask_to_stop", lambda training, save: asked.append(save))
+    monkeypatch.setattr(host_stop, "_started_run", lambda *_: None)
+    monkeypatch.setattr(host_stop, "_ask_to_stop", lambda training, save: asked.append(save))
     with trained.job("north"):
         line = advised(trained.run("north", "stop labs", code=2), "srun --jobid=7 --overlap")
         monkeypatch.setenv("SLURM_JOB_ID", "7")

@@ -13,7 +13,7 @@ import pytest
 
 from checkpoint.sealing import mailbox
 from checkpoint.storage.store import Store
-from orchestrator.club.folder.host_record import Training, checked_person
+from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.settings import check_unchanged
 from orchestrator.club.formats.notice import store_notice, stored_notice
 from orchestrator.club.log.club_log import open_requests
@@ -21,6 +21,7 @@ from orchestrator.club.log.head import later_head, stored_head
 from orchestrator.club.log.messages import Inbox
 from orchestrator.club.log.voter_file import VoterFile
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.participants.people import checked_person
 
 STORED = Path(__file__).parent / "format_1"
 AUTHORITY = (STORED / "authority.crt").read_bytes()

@@ -13,6 +13,7 @@ from actors.transport.security.identity import Owner
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
+from orchestrator.open_run.admission import preflight
 from orchestrator.planning.averaging_advice import _advice
 from orchestrator.run.control.kept_changes import ChangeJournal, ChangeKeeper, signed_order
 from orchestrator.run.control.setting_orders import given_values
@@ -190,7 +191,7 @@ def test_a_command_that_still_waits_neither_repeats_its_change_nor_undoes_a_late
 
 def test_a_mix_that_drops_most_of_the_text_or_that_strangers_cannot_read_needs_a_yes(lab, monkeypatch):
     lab.start(None, "data.source=/web", "layout.stages=2", "layout.max_model_share=1", "layout.reserved_stages=[-1]")
-    monkeypatch.setattr(command, "source_warning", lambda source: "It is private." * source.startswith("s3:"))
+    monkeypatch.setattr(preflight, "source_warning", lambda source: "It is private." * source.startswith("s3:"))
     for mix, warnings in (
         ({"/web": 3, "/code": 1}, []),
         ({"/web": 1, "/code": 3}, ["Warning: 75 % of the training text is replaced."]),

@@ -6,14 +6,11 @@ what waits for them, invite whom a stage needs, and train one more version. That
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import itertools
 import random
 from collections.abc import Callable, Iterator
 from functools import partial
-
-from rich.console import Console
 
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
@@ -25,12 +22,12 @@ from orchestrator.club.formats.versions import Phase
 from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.ordering import next_entry
 from orchestrator.club.log.state import ClubState
-from orchestrator.club.operate import trustee_actions as club_rules
+from orchestrator.club.operate import trustee_actions
+from orchestrator.club.operate.host_tickets import revoke_in_club
 from orchestrator.club.people.consents import open_questions
 from orchestrator.club.people.governance import RESTORED, Governance, Question
 from orchestrator.club.people.leaving import leave_for_good
 from orchestrator.club.versions.contributions import Contributions
-from orchestrator.run.operate.owner import revoke
 from tests.worlds.life.exports import Export
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import DAY_S, Player
@@ -113,13 +110,16 @@ class CarelessPlayer(Player):
             "no connection": (2, lambda one: self.mishaps.cut_off(one, self._rng.choice([10.0, 40.0]))),
             "power cut": (3, self._cut_power),
             "weeks away": (1, self._go_away),
-            "trustee join": (2, partial(self._trustee, club_rules.join)),
+            "trustee join": (2, partial(self._trustee, trustee_actions.join)),
             "trustee rule": (
                 2,
-                lambda one: self._trustee(club_rules.rule, one, rule=self._rng.choice(["host", "trustees"])),
+                lambda one: self._trustee(trustee_actions.rule, one, rule=self._rng.choice(["host", "trustees"])),
             ),
-            "trustee forget": (1, lambda one: self._trustee(club_rules.forget, one, number=self._rng.randint(1, 2))),
-            "trustee withdraw": (1, partial(self._trustee, club_rules.withdraw, code="")),
+            "trustee forget": (
+                1,
+                lambda one: self._trustee(trustee_actions.forget, one, number=self._rng.randint(1, 2)),
+            ),
+            "trustee withdraw": (1, partial(self._trustee, trustee_actions.withdraw, code="")),
             "removal": (3, self._remove),
             "take-over": (3, self._take_over),
             "next version": (2, self._next_version),
@@ -148,10 +148,8 @@ class CarelessPlayer(Player):
 
     # What people do
 
-    def _trustee(
-        self, action: Callable[[argparse.Namespace, Console], int], machine: Machine, **options: object
-    ) -> None:
-        action(argparse.Namespace(club="", **options), self.world.console(machine))
+    def _trustee(self, action: Callable[..., int], machine: Machine, **options: object) -> None:
+        action("", **options, console=self.world.console(machine))
 
     def _answer_some(self, machine: Machine) -> None:
         """One or two who have questions answer one each, at the same moment. They agree more often than not."""
@@ -190,14 +188,14 @@ class CarelessPlayer(Player):
         way = self._rng.choice(["remove", "remove", "revoke", "leave"])
         if way == "revoke" and (host := self._host_now()).runtime is None:  # else the command would call Ray
             with host.in_use():
-                revoke(CLUB, [name], "", "", self.world.console(host))
+                assert revoke_in_club(CLUB, [name], self.world.console(host))
         elif way == "leave":
             clock = self.world.system.clock
             self.world.type_beside(
                 machine, partial(leave_for_good, CLUB, partial(self.world.tell, machine), sleep, clock)
             )
         else:
-            self._trustee(club_rules.remove, machine, name=name)
+            self._trustee(trustee_actions.remove, machine, name=name)
 
     def _is_safe(self) -> bool:
         """Whether one more disk can go."""

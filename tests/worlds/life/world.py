@@ -10,15 +10,16 @@ from functools import partial
 
 from rich.console import Console
 
-from orchestrator.club.commands.host import host_command
+from orchestrator.club.commands.host import host_arguments, host_command
 from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.operate.host_tickets import print_club_tickets
 from orchestrator.club.operate.hosted_join import join_hosted
 from orchestrator.club.people.governance import Governance
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.ticket_config import is_renewed
-from orchestrator.run.operate.join import How
-from orchestrator.run.operate.ticket import print_ticket
+from orchestrator.run.operate.join import LaunchMode
+from orchestrator.run.operate.ticket import TicketOptions
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testing.home import Condition
 from tests.worlds.life.machine import CLUB, Machine
@@ -83,20 +84,22 @@ class LifeWorld(MachineWorld):
             config=str(RUN_CONFIGS / "club.yaml"),
             set=[*settings, f"telemetry.output={machine.disk}/outputs"],
             name=machine.name,
-            verbose=False,
-            dry_run=False,
-            service=False,
             **options,
         )
-        return partial(host_command, given, "", self.console(machine), self.system)
+        return partial(host_command, host_arguments(given), self.console(machine), self.system)
 
     def joins(self, machine: Machine, host: Machine, settings: Sequence[str] = ()) -> Callable[[], int]:
         """Let the host print a ticket, and return `tessera join` with it."""
         with host.in_use(), redirect_stdout(io.StringIO()) as line, redirect_stderr(io.StringIO()):
-            print_ticket(CLUB, "", "", TICKET_DAYS, person=machine.name, now=self.wall)
+            assert print_club_tickets(TicketOptions(CLUB, machine.name, TICKET_DAYS), self.wall())
         own = [*settings, f"telemetry.output={machine.disk}/outputs"]
         return lambda: join_hosted(
-            Ticket.decode(line.getvalue(), is_renewed), own, How.HERE, "", self.console(machine), system=self.system
+            Ticket.decode(line.getvalue(), is_renewed),
+            own,
+            LaunchMode.HERE,
+            "",
+            self.console(machine),
+            system=self.system,
         )
 
     def console(self, machine: Machine) -> Console:

@@ -19,7 +19,6 @@ from actors.transport.tunnel import speed
 from actors.transport.tunnel.server import TunnelServer
 from actors.transport.wire.schema import Lane
 from orchestrator.cli.main import main
-from orchestrator.club.operate import host_arguments as founding
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.doctor.finding import Level
@@ -131,7 +130,7 @@ def test_the_doctor_calls_the_only_proxy_good_only_if_it_is_there(port):
 
 @pytest.mark.parametrize("command", [["host", "--dry-run"], ["join", "--sites", "127.0.0.1:1"]])
 def test_host_and_join_warn_of_a_variable_that_they_ignore(command, monkeypatch, tmp_path, capsys):
-    monkeypatch.setattr(founding, "declare_command", lambda *_: 0)
+    monkeypatch.setattr("orchestrator.club.commands.join._declare_lab", lambda *_: 0)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setenv("https_proxy", "https://ada:secret@127.0.0.1:3128")
     assert main(command) == 0

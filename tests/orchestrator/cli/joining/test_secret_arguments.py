@@ -10,7 +10,6 @@ from unittest import mock
 
 import pytest
 
-from orchestrator.cli.commands import join as command
 from orchestrator.cli.main import main
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.run.joining import background
@@ -59,7 +58,7 @@ def test_a_command_replaces_its_arguments_before_it_begins(tmp_path, visible, se
 @pytest.fixture
 def join_run(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    with mock.patch.object(command, "join_run", return_value=0) as joined:
+    with mock.patch("orchestrator.run.operate.join.join_run", return_value=0) as joined:
         yield joined
 
 

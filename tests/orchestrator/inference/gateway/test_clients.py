@@ -20,7 +20,7 @@ from langchain_openai import ChatOpenAI, OpenAI
 from actors.inference.serving.grants import ScoreRules
 from orchestrator.artifacts.export.generation import TextModel
 from orchestrator.cli.arguments import parse_arguments
-from orchestrator.inference.commands.generate import given_sampling
+from orchestrator.inference.commands.generate import writer_options
 from orchestrator.inference.gateway.vocabulary import Vocabulary, sampling_defaults
 from sharding.config import ModelConfig
 from sharding.generation.grammars import Constraint, grammar_tokenizer
@@ -219,7 +219,7 @@ def test_generate_takes_the_sampling_options_of_the_api_and_writes_the_same(real
     common = {"temperature": 0.2, "top_p": 1, "seed": 1}
     shown = {name: "97=9" if name == "logit_bias" else one for name, one in (common | given).items()}
     options = parse_arguments(["generate", "folder", *(f"--{name.replace('_', '-')}={shown[name]}" for name in shown)])
-    written = list(local.tokens(b"Hello", 24, Sampling(**given_sampling(options))))
+    written = list(local.tokens(b"Hello", 24, Sampling(**writer_options(options).sampling)))
     more = given | {"return_token_ids": True}
     reply = real.completions.create(model=NAME, prompt="Hello", max_tokens=24, extra_body=more, **common)
     assert reply.choices[0].token_ids == written != list(local.tokens(b"Hello", 24, Sampling(**common)))

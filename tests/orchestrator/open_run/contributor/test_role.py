@@ -34,7 +34,7 @@ from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN, Waiti
 from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.last_join import last_join, remember_join
 from orchestrator.run.joining.role import RunEnded
-from orchestrator.run.operate.join import How
+from orchestrator.run.operate.join import LaunchMode
 from tests.orchestrator.open_run.admission.test_service import client_of, config, line_of, opened, own_state  # noqa: F401
 
 FINISHED = RunEnded("finished")
@@ -90,7 +90,7 @@ class Home(ContributorMachine):
         console = PlainConsole(file=self.terminal, width=300)
         while True:
             with contextlib.suppress(StartsAgainError):
-                return command.contribute(line_of(), name, "", settings, How.HERE, console, system=self)
+                return command.contribute(line_of(), name, "", settings, LaunchMode.HERE, console, system=self)
             self.is_restarted = True
 
 

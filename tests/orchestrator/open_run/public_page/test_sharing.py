@@ -179,7 +179,7 @@ def test_the_page_of_another_run_is_not_taken_for_this_one(run):
 def test_the_status_of_a_page_is_repeated_while_it_is_watched(run, monkeypatch, capsys):
     run.publish()
     monkeypatch.setattr(
-        "orchestrator.run.operate.status.time", mock.Mock(**{"sleep.side_effect": [None, KeyboardInterrupt]})
+        "orchestrator.open_run.commands.public_page.time", mock.Mock(**{"sleep.side_effect": [None, KeyboardInterrupt]})
     )
     main(["status", str(run.page), "--watch", "--json"])
     assert capsys.readouterr().out.count('"healthy"') == 2

@@ -14,6 +14,7 @@ import pytest
 
 from actors.interface.status import Event, RunPhase
 from actors.run_events.run_end import RunStopping
+from orchestrator.club.operate import host_stop
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.local.join_lock import LOCK, only_join
 from orchestrator.run.operate import stop
@@ -49,11 +50,11 @@ def test_a_club_is_stopped_once_its_members_are_in_the_run_that_is_starting(
             command.close()
 
         command.enter_context(only_join(tmp_path))
-        monkeypatch.setattr(stop, "STARTING_POLL_S", 0.0)
-        monkeypatch.setattr(stop, "hosted_here", lambda run_id: SimpleNamespace(run_id="club", folder=tmp_path))
-        monkeypatch.setattr(stop, "connect", lambda *_, **__: contextlib.nullcontext(connection))
-        monkeypatch.setattr(stop, "_stop_hosted", stop_hosted)
-        assert stop.stop_run("", "", PlainConsole(file=output)) == 0
+        monkeypatch.setattr(host_stop, "STARTING_POLL_S", 0.0)
+        monkeypatch.setattr(host_stop, "hosted_here", lambda run_id: SimpleNamespace(run_id="club", folder=tmp_path))
+        monkeypatch.setattr(host_stop, "connect", lambda *_, **__: contextlib.nullcontext(connection))
+        monkeypatch.setattr(host_stop, "_stop_hosted", stop_hosted)
+        assert host_stop.stop_club("", PlainConsole(file=output)) == 0
     assert unseen_at_stop == [0] and "has not reached Cy." in output.getvalue()
 
 

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import yaml
 
-from orchestrator.club.commands.host import host_command
+from orchestrator.club.commands.host import host_arguments, host_command
 from orchestrator.club.folder.stored_state import approved_terms
 from orchestrator.club.formats.approval import approval_code
 from orchestrator.club.founding.joining import approve_founding, declare_lab
+from orchestrator.club.operate.host_arguments import HostArguments
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.joining.ticket_file import read_tickets
@@ -58,11 +59,9 @@ TINY = (
 """These replace the model and the numbers of labs.yaml."""
 
 
-def host_options(**given: object) -> argparse.Namespace:
+def host_options(**given: object) -> HostArguments:
     """Return the options of a `tessera host` that has only these arguments."""
-    options = argparse.Namespace(config=None, set=[], name="", sites="", verbose=False, dry_run=False, service=False)
-    vars(options).update(given)
-    return options
+    return host_arguments(argparse.Namespace(**given))
 
 
 class Founding:
@@ -115,7 +114,7 @@ class Founding:
         """Let the host give a setting to its command. That has to be refused, with the command that can change it."""
         world = self._world
         host = self._machine(self._host)
-        command = partial(host_command, host_options(set=["train.steps=400"]), "", world.console(host), world.system)
+        command = partial(host_command, host_options(set=["train.steps=400"]), world.console(host), world.system)
         try:
             on_login_node(world, host, command)
         except ValueError as error:
@@ -191,7 +190,7 @@ class Founding:
 
     def _as_host(self, **given: object) -> None:
         console = self._world.console(self._machine(self._host))
-        self._run(self._host, partial(host_command, host_options(**given), "", console, self._world.system))
+        self._run(self._host, partial(host_command, host_options(**given), console, self._world.system))
 
     def _run(self, lab: Lab, command: Callable[[], Result]) -> Result:
         """Return what a command returns. None of them waits, so nobody else runs meanwhile."""

@@ -14,9 +14,10 @@ from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import state_folder
 from orchestrator.club import runner
 from orchestrator.club.backup import restore_backup
-from orchestrator.club.commands.host import host_command, join_without_ticket
+from orchestrator.club.commands.host import host_command
 from orchestrator.club.folder.lab_seats import idle_before_run
 from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
+from orchestrator.club.operate.host_arguments import arguments_in
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
 from orchestrator.run.participants.tickets import Ticket
@@ -169,9 +170,9 @@ class Job:
         console = world.console(machine)
         if self.hosts and machine is self.machines[0]:
             further = [f"train.steps={FURTHER_STEPS}", *self._settings] if self._continues else []
-            code = host_command(host_options(continues=self._continues, set=further), "", console, world.system)
+            code = host_command(host_options(continues=self._continues, set=further), console, world.system)
         elif (folder := hosting_labs_folder(f"{CLUB}/{machine.name}")) is not None:
-            code = join_without_ticket(folder, [], "", console, world.system, continues=self._continues)
+            code = host_command(arguments_in(folder, [], continues=self._continues), console, world.system)
         else:
             ticket, settings = remembered_join(f"{CLUB}/{machine.name}", [])
             code = runner.join(

@@ -1,0 +1,61 @@
+"""What open runs add to the answers of `tessera status`, `set` and `revoke`."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+from actors.interface.status import MeshStatus
+from actors.participant.storage.state_dir import DOOR
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.environment.output.plain_names import visible
+from sharding.plan.steering import MIX, Change
+
+
+def credit_line(folder: Path) -> str:
+    """Return the credit of the contributor with this folder; nothing for another participant."""
+    from orchestrator.open_run.contributor.display import standing_line
+
+    return standing_line(folder)
+
+
+def change_warnings(config: RunConfig, change: Change) -> list[str]:
+    """Return a warning for each new source of data that contributors cannot read."""
+    if not config.layout.reserved_stages:
+        return []
+    from orchestrator.open_run.admission.preflight import source_warning
+
+    return [warning for entry in change.values.get(MIX, ()) if (warning := source_warning(entry["source"]))]
+
+
+def ban_remarks(names: Sequence[str], taking_part: set[str], status: MeshStatus, owner_folder: Path) -> dict[str, str]:
+    """Return whether each name bans somebody whom this site knows; nothing if the run is not open."""
+    at_door = _names_at_door(owner_folder)
+    if at_door is None and not status.contributors:
+        return {}
+    return {name: _ban_remark(name, taking_part | (at_door or set())) for name in names}
+
+
+def _names_at_door(owner_folder: Path) -> set[str] | None:
+    """Return the names of all who have been admitted by the owner's door, or wait there; None without a door."""
+    if not (owner_folder / DOOR).exists():
+        return None
+    from orchestrator.open_run.admission.files import DoorFiles
+
+    with contextlib.suppress(ConfigError, OSError):  # the ban matters more than the remark
+        state = DoorFiles(owner_folder / DOOR).load()
+        return {*state.spellings.values(), *(entry.applicant.name for entry in state.entries)}
+    return set()
+
+
+def _ban_remark(name: str, known: Collection[str]) -> str:
+    from orchestrator.open_run.admission.door import folded
+
+    spellings = {folded(spelling): spelling for spelling in known}
+    if folded(name) in spellings:
+        return "The ban is for good."
+    close = difflib.get_close_matches(folded(name), spellings, n=1)
+    guess = f" Did you mean {visible(spellings[close[0]])}?" if close else ""
+    return f"This site knows nobody of that name, so this may ban only the name.{guess}"

@@ -1,0 +1,1 @@
+"""The commands of planning. See `orchestrator/cli/__init__.py`."""

@@ -1,0 +1,1 @@
+"""What the planner adds to the core's commands."""
