@@ -37,14 +37,15 @@ class FaultVictim(Protocol):
         """Cut its links to all but those whose (name, stage, replica) are kept; None heals."""
 
 
-class FaultHook(Protocol):
-    """What `StepDriver` calls, so that faults can happen to a participant at a chosen moment of a step."""
+class FaultHook:
+    """What `StepDriver` calls, so that faults can happen at a chosen moment of a step. By default, none does."""
 
     def before(self, effect: effects.Effect, step: int, *, leads: bool) -> None:
         """The participant is about to carry out an effect."""
 
     def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
         """Return what is carried out instead of an effect."""
+        return (effect,)
 
     def in_step(self, step: int, *, leads: bool) -> None:
         """The participant works in this step."""
@@ -53,25 +54,8 @@ class FaultHook(Protocol):
         """No fault happens from now on."""
 
 
-class NoFaults:
-    """Implements `FaultHook` for a participant without scheduled faults."""
-
-    def before(self, effect: effects.Effect, step: int, *, leads: bool) -> None:
-        """Do nothing."""
-
-    def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
-        """Return the effect."""
-        return (effect,)
-
-    def in_step(self, step: int, *, leads: bool) -> None:
-        """Do nothing."""
-
-    def close(self) -> None:
-        """Do nothing."""
-
-
-class Injector:
-    """Implements `FaultHook`: injects the scheduled faults into one participant.
+class Injector(FaultHook):
+    """Injects the scheduled faults into one participant.
 
     A fault is recorded before it happens, because a killed process cannot record it. Faults that have happened to an
     earlier process of the participant do not happen again.
@@ -89,7 +73,10 @@ class Injector:
         """The timers of faults at a second; None before training has begun."""
         self._cuts = 0
         self._liar = Liar()
-        self.instead = self._liar.instead
+
+    def instead(self, effect: effects.Effect, context: StepContext) -> Sequence[effects.Effect]:
+        """Return what a liar does instead."""
+        return self._liar.instead(effect, context)
 
     def close(self) -> None:
         """No fault happens from now on."""
@@ -152,6 +139,6 @@ class Injector:
             self._victim.cut_off(None, both=True)
 
 
-def injector_for(spec: ParticipantSpec, victim: FaultVictim) -> FaultHook:
-    """Return the hook that injects the participant's scheduled faults."""
-    return Injector(spec, victim) if spec.faults else NoFaults()
+def injector_for(spec: ParticipantSpec, victim: FaultVictim) -> FaultHook | None:
+    """Return the hook that injects the participant's scheduled faults; None in a run without any."""
+    return Injector(spec, victim) if spec.faults else None

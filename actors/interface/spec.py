@@ -71,7 +71,7 @@ class ParticipantSections(StepSections):
         """Whether an extension computes on the shards, and keeps something in their memory."""
         return any(uses_shards(self) for uses_shards in _USES_SHARDS.all())
 
-    @property
+    @cached_property
     def site(self) -> Site:
         """What the machine with these settings is to its run."""
         return Site.of(self.mesh, trains=self.trains, awaited=awaited_founders(self.layout, self.train))

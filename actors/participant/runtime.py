@@ -35,7 +35,6 @@ from actors.messaging.send_queues import send_limits
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.decision_history import DecisionHistory
-from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
 from actors.participant.extension import FoundersWait, ParticipantCrypto, ParticipantExtension, ParticipantParts
 from actors.participant.keeping_driver import KeepingDriver
@@ -43,7 +42,7 @@ from actors.participant.node_keeping import NodeKeeping
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
 from actors.participant.sealed_store import SealedStore
 from actors.participant.status_snapshot import describe_run
-from actors.participant.step_driver import StepDriver
+from actors.participant.step_driver import EffectExecutor, StepDriver
 from actors.participant.storage.stable_storage import StableStorage
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
 from actors.run_events.storage import VoteCopied
@@ -115,7 +114,7 @@ class ParticipantRuntime:
         make_shards: makes its shards.
         clock: the process's clock, whose monotonic time is that of the event loop.
         rng: chooses members to probe and to gossip with; None: seeded by the system.
-        make_faults: makes the hook that injects faults into this participant.
+        make_faults: makes the hook that injects faults into this participant, if any.
         broken: called with an event for the user if an error has left the state of this participant half changed. The
             process then has to restart. None: such errors are only raised.
         capacity: the `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any.
@@ -131,7 +130,7 @@ class ParticipantRuntime:
         make_shards: MakeShards,
         clock: Clock = SYSTEM_CLOCK,
         rng: random.Random | None = None,
-        make_faults: Callable[[ParticipantSpec, FaultVictim], FaultHook] = injector_for,
+        make_faults: Callable[[ParticipantSpec, FaultVictim], FaultHook | None] = injector_for,
         broken: Callable[[StateInDoubt], None] | None = None,
         capacity: int = 0,
         machine: str = "",
@@ -496,7 +495,8 @@ class ParticipantRuntime:
 
     async def close(self) -> None:
         """Leave the mesh, and release links and shards."""
-        self._faults.close()
+        if self._faults is not None:
+            self._faults.close()
         for extension in self.extensions:
             extension.close()
         await self.gossip.leave()

@@ -69,7 +69,7 @@ class Glitch:
 
     def __init__(self, engine: TwinEngine) -> None:
         self._engine = engine
-        self.is_due = False
+        self.is_due = True
 
     def strikes(self) -> bool:
         """Return whether the glitch is due, which it then is no more."""

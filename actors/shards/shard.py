@@ -277,7 +277,8 @@ class Shard:
         self._cheater: Cheater | None = None
         self._has_stepped = False
         """Whether the weights have left those of the last commit."""
-        self._glitch = Glitch(self._twin)
+        self._glitch: Glitch | None = None
+        """Like the cheater, it exists only once such a fault has been injected."""
         self._guard: FiniteGuard = getattr(engine, "guard", FiniteGuard())
         self._has_bad_step = False
         """Whether an inner step since the last commit has met a gradient that is not finite."""
@@ -320,11 +321,12 @@ class Shard:
         if job.kind in COUNTED and job.counts:
             self._kept.before_counting((job.step, job.index))
         cheating = self._cheater.during_pass(has_stepped=self._has_stepped) if self._cheater else nullcontext()
-        with cheating, self._glitch.during_pass(), self._weights_for(job):
+        glitching = self._glitch.during_pass() if self._glitch else nullcontext()
+        with cheating, glitching, self._weights_for(job):
             found, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
         if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
             self._engine.finish_weight_gradients((job.step, job.index))
-        if job.kind in (JobKind.LOSS, JobKind.EVALUATE) and self._glitch.strikes():
+        if job.kind in (JobKind.LOSS, JobKind.EVALUATE) and self._glitch and self._glitch.strikes():
             loss = math.nan
         return found, loss
 
@@ -422,7 +424,7 @@ class Shard:
                 case effects.Steer(changes):
                     self._steering = engine.steering = self._steering.after(changes)
                 case effects.Cheat(Lie.NAN):
-                    self._glitch.is_due = True
+                    self._glitch = Glitch(self._twin)
                 case effects.Cheat(lie):
                     self._cheater = Cheater(self._twin, Lie(lie))
                 case effects.ExportState() | effects.SaveSnapshot():

@@ -12,7 +12,7 @@ from threading import Barrier
 
 import numpy as np
 
-from actors.faults.inject import NoFaults
+from actors.faults.inject import FaultHook
 from actors.faults.trigger import phases_of
 from actors.interface.fault_schedule import StepPhase
 from actors.interface.spec import ParticipantSpec
@@ -68,7 +68,7 @@ class Turns:
     """Takes `average` or `gloo`, and a process's rounds."""
 
 
-class _Stopwatch(NoFaults):
+class _Stopwatch(FaultHook):
     """Times each average from the export of the gradient until this replica is ready to commit."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from actors.faults.inject import FaultHook, FaultVictim, NoFaults
+from actors.faults.inject import FaultHook, FaultVictim
 from actors.faults.lies import Liar
 from actors.interface.clock import Clock
 from actors.interface.spec import ParticipantSpec
@@ -159,8 +159,8 @@ def start(
     loop.start(live())
 
 
-class SimulatedFaults(NoFaults):
-    """Implements `FaultHook`: shows every effect to the world, which can kill the process between two effects.
+class SimulatedFaults(FaultHook):
+    """Shows every effect to the world, which can kill the process between two effects.
 
     Args:
         home: whose process it watches.

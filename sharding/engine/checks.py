@@ -1,5 +1,7 @@
 """What a shard does for the checks of work: it measures what arrives, and repeats other replicas' microbatches.
 
+A sender whose tensors have an unusual size or direction has its work checked.
+
 The wrong work that tests these checks is injected here, too; `actors.shards.cheats` decides what it is.
 
 Legend: B batch, T tokens, D channels at a boundary, K those of them that travel.
@@ -7,6 +9,7 @@ Legend: B batch, T tokens, D channels at a boundary, K those of them that travel
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,11 +21,36 @@ from torch import Tensor
 from sharding.codecs.base import Array, Arrays, Codec
 from sharding.engine.common_state import CommonState
 from sharding.engine.named_state import NamedState
-from sharding.engine.passes import StagePasses
-from sharding.engine.received_measures import UsualDirection, size_on_device
-from sharding.engine.step_work import StepWork
+from sharding.engine.passes import StagePasses, StepWork
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.pairs import PassId
+
+NEWEST_WEIGHT = 0.25
+"""The weight of a tensor's direction in the usual one."""
+
+
+def _size(x_BTK: Tensor) -> Tensor:
+    """Return the root mean square as an fp32 scalar, without waiting for the device."""
+    return torch.linalg.vector_norm(x_BTK, dtype=torch.float32).div(math.sqrt(x_BTK.numel()))  # type: ignore[no-any-return]
+
+
+class _UsualDirection:
+    """A moving average of the directions of tensors' means over their tokens."""
+
+    def __init__(self) -> None:
+        self._usual_K: Tensor | None = None
+
+    def add(self, x_BTK: Tensor) -> Tensor:
+        """Take an activation or a gradient, and return 1 less the cosine between its direction and the usual one.
+
+        The result is an fp32 scalar, so that nothing waits for the device.
+        """
+        mean_K = torch.nn.functional.normalize(x_BTK.mean((0, 1), dtype=torch.float32).nan_to_num(0, 0, 0), dim=0)
+        usual_K = self._usual_K
+        if usual_K is None or usual_K.shape != mean_K.shape:
+            usual_K = mean_K
+        self._usual_K = usual_K.lerp(mean_K, NEWEST_WEIGHT)
+        return 1 - torch.cosine_similarity(mean_K, usual_K, 0).clamp(max=1)
 
 
 class StageChecks:
@@ -58,7 +86,7 @@ class StageChecks:
         self.received_size = -1.0
         self.received_turn = -1.0
         """1 less the cosine between the last tensor's mean over its tokens and those of its kind before it."""
-        self._directions = {False: UsualDirection(), True: UsualDirection()}
+        self._directions = {False: _UsualDirection(), True: _UsualDirection()}
         """Whether they are gradients -> what the tensors that arrive have in common."""
         self.distort: Callable[[Array, bool], Array] | None = None
         """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
@@ -71,8 +99,8 @@ class StageChecks:
             return
         x_BTK = self._codecs.sent_channels(codec, x_BTD.detach())
         reads = self._passes.reads
-        reads.later(size_on_device(x_BTK), partial(setattr, self, "received_size"))
-        reads.later(self._directions[is_gradient].add_on_device(x_BTK), partial(setattr, self, "received_turn"))
+        reads.later(_size(x_BTK), partial(setattr, self, "received_size"))
+        reads.later(self._directions[is_gradient].add(x_BTK), partial(setattr, self, "received_turn"))
 
     def _leaving(self, x_BTD: Tensor, is_gradient: bool) -> Tensor:
         distort = self.distort

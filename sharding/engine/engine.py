@@ -50,12 +50,11 @@ from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
 from sharding.engine.own_state import OwnState
 from sharding.engine.parameter_hash import ParameterHash
-from sharding.engine.passes import Microbatch, StageInput, StagePasses
+from sharding.engine.passes import Microbatch, StageInput, StagePasses, StepWork
 from sharding.engine.process_group import connect_groups, import_deepspeed, join_group
 from sharding.engine.rank_waits import wait_for_ranks
 from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.engine.stage_pairs import StagePairs
-from sharding.engine.step_work import StepWork
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.limits import allowed_cores
 from sharding.measurement.device import peak_flops, peak_memory
@@ -281,7 +280,8 @@ class StageEngine:
         """Parameters whose gradients torch computes in the backward pass."""
         plan = PairPlan(spec.train, spec.codec_steps, spec.first_step, spec.first_sample)
         preference = PreferenceLoss(plan) if spec.train.has_pairs and spec.stage.head else None
-        dropout = AdapterDropout(stage, spec.model.lora_dropout, spec.seed, self.device)
+        rate = spec.model.lora_dropout
+        dropout = AdapterDropout(stage, rate, spec.seed, self.device) if rate else None
         rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.data_parallel)[ranks.data_rank]
         self._work = StepWork()
         adapts = local.activation_checkpointing == "auto" and accelerator(self.device).has_streams
@@ -599,8 +599,10 @@ class StageEngine:
         self._work.clear()
         self._weights.clear()
         self._accumulator.clear()
-        self.calibration.clear()
-        self.pairs.clear()
+        if self.spec.codec_steps.calibrating:
+            self.calibration.clear()
+        if self.spec.train.has_pairs:
+            self.pairs.clear()
         self._kept = None
 
     # One round of local steps

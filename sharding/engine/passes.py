@@ -1,4 +1,6 @@
-"""The parts of a pass through a stage that training, validation, calibration and checks have in common.
+"""A microbatch in a stage: its passes, and what is kept of it until the step ends.
+
+Training, validation, calibration and checks have these parts in common.
 
 Legend: B batch, T tokens, D channels at a boundary.
 """
@@ -8,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
@@ -19,7 +21,6 @@ from torch import Tensor
 from sharding.codecs.base import Array, Arrays, Codec, Known
 from sharding.codecs.shared_memory import on_device
 from sharding.engine.card_room import CardRoom
-from sharding.engine.device_reads import DeviceReads
 from sharding.engine.host_stash import HostStash
 from sharding.engine.stage_codecs import StageCodecs
 from sharding.finite import FiniteGuard
@@ -27,7 +28,7 @@ from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
 from sharding.model.preference import PreferenceLoss
-from sharding.parallel.weight_gradients import WeightGradients
+from sharding.parallel.weight_gradients import Key, WeightGradients
 from sharding.plan.codec_steps import Coding
 from sharding.plan.pairs import PassId
 from sharding.plan.partition import StageSpec
@@ -62,6 +63,71 @@ class Microbatch:
     """The values of `x` and `y`, while these wait outside the GPU."""
 
 
+@dataclass
+class StepWork:
+    """Which microbatches wait for their backward pass, and which are in the accumulated gradient."""
+
+    in_flight: dict[Key, Microbatch] = field(default_factory=dict)
+    counted: set[Key] = field(default_factory=set)
+    stepped: int = 0
+    """This many of the counted ones have gone into inner steps."""
+
+    @property
+    def with_graphs(self) -> int:
+        """The number of microbatches in flight whose forward pass need not be repeated."""
+        return sum(microbatch.y.requires_grad for microbatch in self.in_flight.values())
+
+    @property
+    def room_taken(self) -> int:
+        """The bytes of a card's room that the microbatches in flight have."""
+        return sum(_room_taken(microbatch) for microbatch in self.in_flight.values())
+
+    def drop_graphs(self) -> None:
+        """Call this when the weights are written to: the forward passes in flight then have to be repeated."""
+        self.in_flight = {key: replace(kept, y=kept.y.detach()) for key, kept in self.in_flight.items()}
+
+    def clear(self) -> None:
+        """Forget all microbatches."""
+        self.in_flight = {}
+        self.counted = set()
+        self.stepped = 0
+
+
+def _room_taken(microbatch: Microbatch) -> int:
+    keeping = microbatch.context.keeping
+    if microbatch.y.requires_grad:
+        return keeping.nbytes
+    return 0 if keeping.offloads else microbatch.x.nbytes + microbatch.y.nbytes
+
+
+class DeviceReads:
+    """Collects fp32 scalars of one device until one of them is needed, and then reads all with one wait."""
+
+    def __init__(self) -> None:
+        self._waiting: list[tuple[Tensor, Callable[[float], None]]] = []
+
+    def later(self, scalar: Tensor, take: Callable[[float], None]) -> None:
+        """Let `take` have the value with the next `now` or `flush`."""
+        self._waiting.append((scalar, take))
+
+    def now(self, scalar: Tensor) -> float:
+        """Return a value, and read all others with it."""
+        found: list[float] = []
+        self.later(scalar, found.append)
+        self.flush()
+        return found[0]
+
+    def flush(self) -> None:
+        """Read the values that wait, if there are any."""
+        waiting = self._waiting
+        self._waiting = []
+        if not waiting:
+            return
+        values = torch.stack([scalar for scalar, _ in waiting]).tolist()
+        for (_, take), value in zip(waiting, values, strict=True):
+            take(value)
+
+
 Given = TypeVar("Given", StageInput, Microbatch)
 
 
@@ -76,7 +142,7 @@ class StagePasses:
         weights: WeightGradients,
         device: str,
         stopwatch: Stopwatch,
-        dropout: AdapterDropout,
+        dropout: AdapterDropout | None,
         preference: PreferenceLoss | None,
         first_row: int,
         world_size: int = 1,
@@ -88,9 +154,9 @@ class StagePasses:
         self.codecs = codecs
         self.device = device
         self.stopwatch = stopwatch
-        # Data parallel ranks divide each microbatch; this one has the rows from `first_row` on.
         self._dropout = dropout
         self._preference = preference
+        # Data parallel ranks divide each microbatch; this one has the rows from `first_row` on.
         self.first_row = first_row
         self._stash = HostStash(module, device)
         self._room = room
@@ -166,7 +232,8 @@ class StagePasses:
 
     def bring_back(self, microbatch: Microbatch) -> None:
         """Make a microbatch that has waited ready for its backward pass."""
-        self._stash.bring_back(microbatch.on_host, microbatch.x, microbatch.y)
+        if microbatch.on_host:
+            self._stash.bring_back(microbatch.on_host, microbatch.x, microbatch.y)
 
     def loss(self, given: StageInput, labels_BT: Array) -> Tensor:
         """Return the mean loss over this rank's tokens, or over its pairs, on the last stage."""
@@ -187,7 +254,9 @@ class StagePasses:
         objective: Callable[[Tensor], Tensor] | None = None,
     ) -> Tensor:
         labels = None if labels_BT is None else self._tokens(labels_BT)
-        forward = partial(self._module, given.x, None, labels, given.context, objective)
+        forward: Callable[[], Tensor] = partial(self._module, given.x, None, labels, given.context, objective)
+        if self._dropout is None:
+            return forward()
         id = given.id if given.id is not None and given.id.trains and not given.context.is_distilled else None
         return self._dropout.run(forward, id, range(self.first_row, self.first_row + len(given.x)), given.x.shape[1])
 

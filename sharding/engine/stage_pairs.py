@@ -18,9 +18,8 @@ from sharding.codecs.base import Array, Arrays
 from sharding.engine.accumulator import Accumulator
 from sharding.engine.host_copies import moved, to_host
 from sharding.engine.named_state import SliceAddress, StateSlice
-from sharding.engine.passes import StagePasses
+from sharding.engine.passes import StagePasses, StepWork
 from sharding.engine.stage_codecs import UNNOTICED
-from sharding.engine.step_work import StepWork
 from sharding.model.preference import PreferenceLoss, leads
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.parallel.slices import whole_tensor

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from actors.faults import signals
-from actors.faults.inject import Injector, NoFaults, injector_for
+from actors.faults.inject import Injector, injector_for
 from actors.faults.log import FaultLog
 from actors.interface.fault_schedule import parse
 from actors.steps.consensus.leader_messages import ReadyToCommit
@@ -66,7 +66,7 @@ def injector(folder: Path, *faults: str) -> tuple[Injector, Victim]:
 
 
 def test_a_participant_without_a_schedule_has_no_injector() -> None:
-    assert isinstance(injector_for(spec(), Victim()), NoFaults)
+    assert injector_for(spec(), Victim()) is None
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from actors.faults.inject import NoFaults
 from actors.interface.clock import SYSTEM_CLOCK
 from actors.participant.step_driver import StepDriver
 from actors.steps.shared import effects, events
@@ -33,7 +32,7 @@ class Parts:
 
     def __post_init__(self) -> None:
         part: Any = self
-        self.driver = StepDriver(part, part, part, SYSTEM_CLOCK, NoFaults(), self.report)
+        self.driver = StepDriver(part, part, part, SYSTEM_CLOCK, None, self.report)
 
     def report(self, event: events.Event, error: Exception) -> None:
         self.reported.append((event, str(error)))
