@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import secrets
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from sharding.sampling_options import SamplingOptions
 
 NOT_FINITE = -2
 """The value that takes the place of a token if the logits are not finite."""
 SEEDS = 1 << 63
-_ADDED = {"omit_default": True}
-"""Such a field stays out of messages while it has its default, because the previous level does not know it."""
 
 
 @dataclass(frozen=True)
@@ -22,17 +20,17 @@ class SamplingRule:
     top_p: float = 1.0
     top_k: int = 0
     seed: int = 0
-    min_p: float = field(default=0.0, metadata=_ADDED)
+    min_p: float = 0.0
     """A token needs this share of the likeliest one's probability (Nguyen et al., arXiv 2407.01082)."""
-    frequency_penalty: float = field(default=0.0, metadata=_ADDED)
+    frequency_penalty: float = 0.0
     """It is subtracted from a token's logit for each time that the answer has the token."""
-    presence_penalty: float = field(default=0.0, metadata=_ADDED)
+    presence_penalty: float = 0.0
     """The penalty that is subtracted once if the answer has the token."""
-    repetition_penalty: float = field(default=1.0, metadata=_ADDED)
+    repetition_penalty: float = 1.0
     """It divides the positive logits of the tokens in prompt and answer, and multiplies the negative ones."""
-    repetition_window: int = field(default=0, metadata=_ADDED)
+    repetition_window: int = 0
     """`repetition_penalty` looks at this many of the last tokens, and with 0 at all."""
-    bias: tuple[tuple[int, float], ...] = field(default=(), metadata=_ADDED)
+    bias: tuple[tuple[int, float], ...] = ()
     """Token ids, each with what is added to its logit."""
 
     @property

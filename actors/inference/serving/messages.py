@@ -11,12 +11,12 @@ A *version* names the weights of one commit on one timeline, as `actors.steps.co
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import ClassVar
 
 from actors.inference.serving.requests import Ending, Finish, RouteEnded
-from actors.steps.consensus.schema import ADDED, Channel
+from actors.steps.consensus.schema import Channel
 from actors.steps.consensus.timeline import step_of
 from sharding.sampling.rule import SamplingRule, Score
 
@@ -74,7 +74,7 @@ class ReplicaStatus(ServingMessage):
     """The same for participants that share their processors."""
     is_stuck: bool = False
     """Whether its batch takes far longer than all before."""
-    cache_tokens: int = field(default=0, metadata=ADDED)
+    cache_tokens: int = 0
     """The tokens that its caches can hold together."""
 
 
@@ -95,20 +95,20 @@ class OpenRoute(ServingMessage):
     rule: SamplingRule
     window: int
     """Batches that the first hop keeps under way on this route: as many as it has devices."""
-    answered: int = field(default=0, metadata=ADDED)
+    answered: int = 0
     """How many tokens earlier routes have answered."""
-    source: int = field(default=-1, metadata=ADDED)
+    source: int = -1
     """The number of an earlier route of this entry, whose parked cache has the first `reuse` tokens of the prompt."""
-    reuse: int = field(default=0, metadata=ADDED)
-    replaces: bool = field(default=False, metadata=ADDED)
+    reuse: int = 0
+    replaces: bool = False
     """Whether that cache is not needed any more once this one is parked."""
-    max_drafts: int = field(default=0, metadata=ADDED)
-    score_from: int = field(default=0, metadata=ADDED)
-    alternatives: int = field(default=0, metadata=ADDED)
-    is_base: bool = field(default=False, metadata=ADDED)
-    grammar: bytes = field(default=b"", metadata=ADDED)
+    max_drafts: int = 0
+    score_from: int = 0
+    alternatives: int = 0
+    is_base: bool = False
+    grammar: bytes = b""
     """The grammar of the answer. Only the last hop gets this field and the next."""
-    grant: str = field(default="", metadata=ADDED)
+    grant: str = ""
 
     @property
     def weights(self) -> tuple[int, bool]:
@@ -141,7 +141,7 @@ class RouteOpened(ServingMessage):
     """The hop waits for tokens."""
 
     number: int
-    cached: int = field(default=0, metadata=ADDED)
+    cached: int = 0
     """The number of the prompt's tokens that the replica has already."""
 
 
@@ -166,7 +166,7 @@ class RouteRefused(ServingMessage):
     number: int
     obstacle: Obstacle
     neighbour: str = ""
-    why: str = field(default="", metadata=ADDED)
+    why: str = ""
     """A sentence for the user, with `NOT_ALLOWED`."""
 
 
@@ -176,8 +176,8 @@ class CloseRoute(ServingMessage):
 
     number: int
     ending: Ending
-    parks: bool = field(default=False, metadata=ADDED)
-    tokens: int = field(default=0, metadata=ADDED)
+    parks: bool = False
+    tokens: int = 0
     """This many tokens were right. Only this tells a hop how many of the last drafts have earned something."""
 
 
@@ -187,7 +187,7 @@ class Prompt(ServingMessage):
 
     channel: ClassVar[Channel] = Channel.BOUNDARY
     number: int
-    first: int = field(default=0, metadata=ADDED)
+    first: int = 0
     """All hops have the tokens before this position."""
 
 
@@ -220,9 +220,9 @@ class Chosen:
     """The position of the token: the one after the piece, unless a draft was wrong."""
     token: int
     """The chosen token, or `NO_TOKEN`, `NOT_FINITE` or `NO_MATCH`."""
-    agreed: tuple[int, ...] = field(default=(), metadata=ADDED)
+    agreed: tuple[int, ...] = ()
     """The drafts that were right. They come before the token."""
-    scores: tuple[Score, ...] = field(default=(), metadata=ADDED)
+    scores: tuple[Score, ...] = ()
     """The scores of the tokens. Only the entry gets them."""
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import ClassVar
 
 from actors.steps.consensus.evidence import SignedSum
-from actors.steps.consensus.schema import ADDED, Channel, StepMessage
+from actors.steps.consensus.schema import Channel, StepMessage
 
 
 class AllReducePhase(StrEnum):
@@ -28,9 +28,9 @@ class PartSize:
     count: int
     """Microbatches in it."""
     norm: float
-    steps: int = field(default=1, metadata=ADDED)
+    steps: int = 1
     """With local steps, this is the number of the round's steps in which it has worked."""
-    length: int = field(default=1, metadata=ADDED)
+    length: int = 1
     """This is the number of all steps of the round. Receivers use the one that they know."""
 
 
@@ -50,9 +50,9 @@ class GradientSlice(StepMessage):
     """Number of the chunk of the flat vector."""
     signed: SignedSum | None = None
     """The signed statement about a sum, which comes with that sum in a signed round."""
-    part: PartSize | None = field(default=None, metadata=ADDED)
+    part: PartSize | None = None
     """The size of the sender's part, in a run that checks work."""
-    signature: bytes = field(default=b"", metadata=ADDED)
+    signature: bytes = b""
     """The sender's signature of its own values, if the stage's sums are checked."""
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer, TwinFinding
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.consensus.schema import ADDED, Channel, Message, StepMessage
+from actors.steps.consensus.schema import Channel, Message, StepMessage
 
 
 @dataclass(frozen=True)
@@ -24,7 +24,7 @@ class CheckOrder:
     """The seed of the random projections."""
     signature: bytes = b""
     """The witness's. Without it, the other neighbour gives the twin nothing."""
-    is_routine: bool = field(default=False, metadata=ADDED)
+    is_routine: bool = False
     """Whether nothing speaks against the member so far, so that the check is not worth a swap of the twin's weights."""
 
     @property

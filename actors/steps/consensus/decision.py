@@ -417,13 +417,13 @@ class MemberReport:
     """The newest plan of the step that it has followed."""
     routes: RouteTable = field(default_factory=RouteTable)
     """The routes of `last_plan`. A new leader continues with the newest plan that a member knows."""
-    held_before: tuple[Holding, ...] = field(default=(), metadata=ADDED)
+    held_before: tuple[Holding, ...] = ()
     """In view 0: what it knows to have been held in the runs that this one resumes."""
-    earlier: PackedWork | None = field(default=None, metadata=ADDED)
+    earlier: PackedWork | None = None
     """In a long round: what it has counted in the steps that are complete. `counted` then has only the others."""
-    earlier_losses: tuple[float, ...] = field(default=(), metadata=ADDED)
+    earlier_losses: tuple[float, ...] = ()
     """The loss of each of these steps."""
-    averaged: Attempt | None = field(default=None, metadata=ADDED)
+    averaged: Attempt | None = None
     """How far it has got with an average that can be resumed."""
 
     @cached_property

@@ -10,7 +10,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.packed_work import PackedWork, from_bitmap
 from actors.steps.consensus.planned_route import Attempt, FlowAverage, PlanNumber, RouteTable, SlowLink
-from actors.steps.consensus.schema import ADDED, Message, SlotMessage
+from actors.steps.consensus.schema import Message, SlotMessage
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 
@@ -61,7 +61,7 @@ class PackedRows:
     """Rows name their plan by its place here."""
     train: bytes
     validate: bytes
-    repeats: bytes = field(default=b"", metadata=ADDED)
+    repeats: bytes = b""
     """The longer rows of routes with holders."""
 
 
@@ -83,13 +83,13 @@ class Plan(SlotMessage):
     """Links that routes avoid. Later leaders do the same."""
     slow_workers: dict[str, float] = field(default_factory=dict)
     """Workers that have held up this step -> their estimated tokens/s."""
-    idle: bytes | None = field(default=None, metadata=ADDED)
+    idle: bytes | None = None
     """In a member's part of a plan (`cut_orders.py`), in place of `workers`: a bitmap of the other members."""
-    rows: PackedRows | None = field(default=None, metadata=ADDED)
+    rows: PackedRows | None = None
     """The packed rows that a member's part has in place of the rows of `routes`."""
-    opens_round: bool = field(default=False, metadata=ADDED)
+    opens_round: bool = False
     """Whether it is the first plan of a round of local steps, so that its routes meet only the common weights."""
-    drops_averages: bool = field(default=False, metadata=ADDED)
+    drops_averages: bool = False
     """Whether the attempts so far were wrong, so that none of their chunks may be kept."""
 
 
@@ -109,22 +109,22 @@ class StartAveraging(SlotMessage):
     """Peer id -> exactly the microbatches that it must have counted."""
     signed: bool = False
     """Replicas sign their sums, because their last reports did not match."""
-    length: int = field(default=1, metadata=ADDED)
+    length: int = 1
     """Steps of the round."""
-    bitmaps: dict[str, bytes] | None = field(default=None, metadata=ADDED)
+    bitmaps: dict[str, bytes] | None = None
     """With local steps, these take the place of `counted`."""
-    weights: dict[int, tuple[int, ...]] | None = field(default=None, metadata=ADDED)
+    weights: dict[int, tuple[int, ...]] | None = None
     """Stage -> how much of the average each replica of its group adds, where their uplinks differ."""
-    absent: bytes | None = field(default=None, metadata=ADDED)
+    absent: bytes | None = None
     """In a member's part (`cut_orders.py`), in place of `groups`: a bitmap of the other replicas of its stage."""
-    packed: PackedWork | None = field(default=None, metadata=ADDED)
+    packed: PackedWork | None = None
     """The packed work that takes the place of `bitmaps` in a long round."""
-    attempts: dict[int, Attempt] | None = field(default=None, metadata=ADDED)
+    attempts: dict[int, Attempt] | None = None
     """If averages can be resumed: stage -> the attempt that it begins, or goes on with."""
-    validated: tuple[float, ...] = field(default=(), metadata=ADDED)
+    validated: tuple[float, ...] = ()
     """The losses of the round's validation, if no plan has had them. Averaging moves the replicas' weights, so the next
     leader could not validate again."""
-    flow: FlowAverage | None = field(default=None, metadata=ADDED)
+    flow: FlowAverage | None = None
     """What it also needs in a flowing round, whose stages need not have counted every microbatch."""
 
     @property
@@ -184,20 +184,20 @@ class ReadyToCommit(SlotMessage):
     """In a signed round: commits of its stage that are on its disk."""
     signed: SignedSum | None = None
     """If voters may lie: its signature of the average."""
-    passes: int = field(default=0, metadata=ADDED)
+    passes: int = 0
     """With local steps: a sum of checksums of the counted microbatches, each with the plan that sent it. Stages have
     equal totals if all have counted the same pass of each microbatch."""
-    tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
+    tally: PairTally = NO_TALLY
     """The margins of the counted microbatches, on the last stage of a preference-tuning run."""
-    packed: PackedWork | None = field(default=None, metadata=ADDED)
+    packed: PackedWork | None = None
     """The packed work that takes the place of `counted` in a long round."""
-    sketches: tuple[tuple[float, ...], ...] = field(default=(), metadata=ADDED)
+    sketches: tuple[tuple[float, ...], ...] = ()
     """From a founder in a flowing round: the sketches of the codecs' sums; see `averaging/codec_sketch.py`."""
-    attention_logit: float = field(default=0.0, metadata=ADDED)
+    attention_logit: float = 0.0
     """The largest attention logit that the sender has measured in this step or round; 0 if none."""
-    loss_sums: tuple[float, ...] = field(default=(), metadata=ADDED)
+    loss_sums: tuple[float, ...] = ()
     """On the last stage of an exact round with contributors: the sum of the sender's losses in each step."""
-    probed_by: tuple[str, ...] = field(default=(), metadata=ADDED)
+    probed_by: tuple[str, ...] = ()
     """In a flowing round: the suspended replicas whose trial slices have reached the sender."""
 
     @property
@@ -224,7 +224,7 @@ class AveragingStalled(SlotMessage):
     ballot: int
     number: int
     missing: tuple[str, ...]
-    final: int = field(default=0, metadata=ADDED)
+    final: int = 0
     """How many of the first chunks the sender could resume with."""
 
 

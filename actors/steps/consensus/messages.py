@@ -10,7 +10,7 @@ from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.decision import Decision, MemberReport, SignedProposal
 from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.proof import DecisionProofs, Proof, ProvenDecision, leading
-from actors.steps.consensus.schema import ADDED, Message, SlotMessage
+from actors.steps.consensus.schema import Message, SlotMessage
 
 
 @dataclass(frozen=True)
@@ -24,7 +24,7 @@ class Prepare(SlotMessage):
     view_number: int
     removed: tuple[str, ...] = ()
     """Removed voters, as the sender knows them. Members that know others do not answer, as they have another quorum."""
-    mandate: Proof | None = field(default=None, metadata=ADDED)
+    mandate: Proof | None = None
     """To members without a vote: the promises of a quorum. They follow no other leader than ballot 0's without it."""
 
 
@@ -41,7 +41,7 @@ class Promise(SlotMessage):
     report: MemberReport
     seen: SignedProposal | None = field(default=None, compare=False)
     """If voters may lie: the newest proposal that this member has seen in the slot."""
-    signature: bytes = field(default=b"", compare=False, metadata=ADDED)
+    signature: bytes = field(default=b"", compare=False)
     """The signature of a committee's voter, for `Prepare.mandate`."""
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from actors.steps.consensus.committed_view import Route
-from actors.steps.consensus.schema import ADDED
 
 # What the leader's orders say in a flowing round, beyond what they say in any round.
 
@@ -52,13 +51,13 @@ class StageParts:
     """The number of replicas for which the chunks are cut. It stays when listeners go."""
     probing: tuple[str, ...] = ()
     """Listeners that send a few slices all the same, so that they can measure their uplinks."""
-    part_s: float = field(default=0.0, metadata=ADDED)
+    part_s: float = 0.0
     """The time in which the slowest useful uplink sends a part. No deadline may ask for more speed."""
-    checker: str = field(default="", metadata=ADDED)
+    checker: str = ""
     """The founder that adds some chunks again; empty if none does."""
-    codec_sums: SumsSource | None = field(default=None, metadata=ADDED)
+    codec_sums: SumsSource | None = None
     """The sums that replace the stage's own, because the two sides of the boundary have counted different work."""
-    sites: tuple[tuple[str, ...], ...] = field(default=(), metadata=ADDED)
+    sites: tuple[tuple[str, ...], ...] = ()
     """The replicas that share a site's link. Sums from outside go to the first one, which passes them on."""
 
 
@@ -92,7 +91,7 @@ class PlannedRoute:
     origin: str
     """Peer id of the participant that sends the token ids to stage 0."""
     replicas: Route
-    holders: Route = field(default=(), metadata=ADDED)
+    holders: Route = ()
     """If a lost member's microbatch is repeated on another route: the replica of each stage that has counted it, or is
     to count it now. Other replicas compute it without counting. They have nothing to do with `layout.holders`."""
 
@@ -127,15 +126,15 @@ class RouteTable:
     train: dict[int, tuple[int, ...]] = field(default_factory=dict)
     """Microbatch -> row."""
     validate: dict[int, tuple[int, ...]] = field(default_factory=dict)
-    losses: tuple[float, ...] = field(default=(), metadata=ADDED)
+    losses: tuple[float, ...] = ()
     """With local steps, the losses of the round's steps that were complete when the plan was made."""
-    validated: tuple[float, ...] = field(default=(), metadata=ADDED)
+    validated: tuple[float, ...] = ()
     """The same of the round's validation. It cannot be repeated later, when replicas have other weights."""
-    first: int = field(default=-1, metadata=ADDED)
+    first: int = -1
     """A training microbatch that tells the plan's step, if these are only a member's rows, or those of repeats."""
-    validates: bool = field(default=False, metadata=ADDED)
+    validates: bool = False
     """If these are only a member's rows: whether the whole plan has validation microbatches."""
-    flow: FlowState | None = field(default=None, metadata=ADDED)
+    flow: FlowState | None = None
     """How far a flowing round has got. Its rows may be of two steps."""
 
 

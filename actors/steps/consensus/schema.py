@@ -15,8 +15,8 @@ from typing import Any, ClassVar
 import msgpack
 
 ADDED = {"omit_default": True}
-"""Metadata of a field that came after a release. At its default it is left out of messages, files and digests, so what
-that release has stored and signed stays valid."""
+"""Metadata of a field that a stored record has gained after a release. At its default it is left out of files and
+digests, so what that release has stored and signed stays valid. Messages that are only sent do not need it."""
 
 
 class Channel(Enum):

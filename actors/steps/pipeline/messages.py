@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from actors.steps.consensus.evidence import SignedAnswer
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.consensus.schema import ADDED, Channel, StepMessage
+from actors.steps.consensus.schema import Channel, StepMessage
 from actors.steps.shared.shard_jobs import Purpose
 from sharding.plan.pairs import NO_TALLY, PairTally
 
@@ -23,7 +23,7 @@ class Forward(StepMessage):
     purpose: Purpose
     stage: int
     route: PlannedRoute
-    signed: tuple[SignedAnswer, ...] = field(default=(), metadata=ADDED)
+    signed: tuple[SignedAnswer, ...] = ()
     """In a run that checks work: the sender's answer, and the one that it was given, if any."""
 
     @property
@@ -43,7 +43,7 @@ class Backward(StepMessage):
     stage: int
     loss: float
     route: PlannedRoute
-    signed: tuple[SignedAnswer, ...] = field(default=(), metadata=ADDED)
+    signed: tuple[SignedAnswer, ...] = ()
     """In a run that checks work: the sender's answer, and the one that it was given, if any."""
 
     @property
@@ -61,7 +61,7 @@ class PipelineDone(StepMessage):
     purpose: Purpose
     loss: float
     route: PlannedRoute
-    tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
+    tally: PairTally = NO_TALLY
     """The margins of a validation microbatch in preference tuning."""
 
 
@@ -74,7 +74,7 @@ class MicrobatchDone(StepMessage):
     purpose: Purpose
     loss: float
     route: PlannedRoute
-    tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
+    tally: PairTally = NO_TALLY
     """The margins of a validation microbatch in preference tuning."""
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from actors.steps.consensus.schema import ADDED, Message
+from actors.steps.consensus.schema import Message
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class CheckpointAnnounced(Message):
     """Why it has failed; empty if it exists."""
     alone: bool = False
     """It has failed at the sender only. Others write it in its place."""
-    manifest: bytes = field(default=b"", metadata=ADDED)
+    manifest: bytes = b""
     """Its hash, if the checkpoint is sealed."""
 
 

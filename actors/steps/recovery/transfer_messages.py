@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import StrEnum
 
-from actors.steps.consensus.schema import ADDED, Channel, Message
+from actors.steps.consensus.schema import Channel, Message
 from actors.steps.shared.arrays import average_digest
 
 
@@ -51,9 +51,9 @@ class StateOffer(Message):
     clip_factor: float
     replicas: int
     """Number of replicas that made the average; its hash is taken over their pieces."""
-    length: int = field(default=1, metadata=ADDED)
+    length: int = 1
     """Steps that the average stands for: it leads on from commit `commit - length`."""
-    codec_learns: bool = field(default=True, metadata=ADDED)
+    codec_learns: bool = True
     """See `Decision`."""
 
 
@@ -66,7 +66,7 @@ class ChunkRequest(Message):
     part: TransferKind
     commit: int
     chunk: int
-    name: bytes = field(default=b"", metadata=ADDED)
+    name: bytes = b""
     """The hash of a roster, a tokenizer or a file, which have no commit."""
 
 
@@ -79,7 +79,7 @@ class StateChunk(Message):
     part: TransferKind
     commit: int
     chunk: int
-    name: bytes = field(default=b"", metadata=ADDED)
+    name: bytes = b""
     """The hash of a roster, a tokenizer or a file, which have no commit."""
 
 

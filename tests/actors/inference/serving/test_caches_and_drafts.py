@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -153,11 +153,3 @@ def test_a_draft_model_that_was_given_up_is_used_again_and_its_drafts_stop_at_an
 )
 def test_the_longest_earlier_match_gives_the_drafts(ids, found):
     assert look_up(array("i", ids), 3) == found
-
-
-def added_fields(value):
-    if isinstance(value, tuple):
-        return {name for one in value for name in added_fields(one)}
-    parts = {one: getattr(value, one.name) for one in fields(value)} if is_dataclass(value) else {}
-    own = {one.name for one, part in parts.items() if one.metadata and part != one.default}
-    return own.union(*map(added_fields, parts.values()))
