@@ -87,7 +87,7 @@ def _queues(plan: RunPlan, queues: Queues) -> str:
     left = f"leave {share(queues.overlap)} of the speed"
     if queues.is_assumed:
         text = (
-            f"If each lab has its cards {share(USUAL_TIME_SHARE)} of the time (a site's time_share), independent "
+            f"If each lab has its GPUs {share(USUAL_TIME_SHARE)} of the time (a site's time_share), independent "
             f"queues {left}, and a gain of {queues.gain:.2f}."
         )
     else:
@@ -106,7 +106,7 @@ def _reasons(plan: RunPlan, queues: Queues) -> Iterator[str]:
     """Yield why labs with queues gain little."""
     if queues.switching is not None:
         if queues.switching.training_share < _MOSTLY:
-            yield f"enough labs have their cards for only {share(queues.switching.training_share)} of the time"
+            yield f"enough labs have their GPUs for only {share(queues.switching.training_share)} of the time"
         if queues.switching.needed_limit is not None:
             yield "layout.max_model_share leaves some majorities without a cut"
     elif queues.overlap < _MOSTLY:
@@ -114,16 +114,16 @@ def _reasons(plan: RunPlan, queues: Queues) -> Iterator[str]:
         yield "the run waits for absent labs" + " (see layout.majority_cuts)" * has_choice
     cuts_wait = queues.switching is not None and 2 * queues.switching.line_share > queues.switching.training_share
     if cuts_wait or speed_limit(plan.best).kind is LimitKind.LINK:
-        yield "the lines are too slow for these cards"
+        yield "the bandwidth is too low for these GPUs"
     speeds = [sum(plan.participants[number].flops for number in site) for site in sites_of(plan.participants)]
     if max(speeds) >= _UNEQUAL * min(speeds):
-        yield f"the cards of one lab are {max(speeds) / min(speeds):.1f} times as fast as those of another"
+        yield f"the GPUs of one lab are {max(speeds) / min(speeds):.1f} times as fast as those of another"
 
 
 def _cuts(switching: Switching | None) -> str:
     if switching is None:
         return (
-            f"The gain does not count layout.majority_cuts. That needs 3 to {MOST_LABS} labs with one box each, exact "
+            f"The gain does not count layout.majority_cuts. That needs 3 to {MOST_LABS} labs with one node each, exact "
             "steps without replicas, the codec dense or quantized, and serve.after_training=false. Found the club "
             "with layout.majority_cuts=false."
         )
@@ -131,7 +131,7 @@ def _cuts(switching: Switching | None) -> str:
         return " ".join(switching.shares)
     cuts = f"one of {switching.cuts} cuts" if switching.cuts > 1 else "the only cut"
     return (
-        f"The labs that have cards train, if they are a majority and {cuts} fits them. That "
+        f"The labs that have GPUs train, if they are a majority and {cuts} fits them. That "
         f"holds for {share(switching.training_share)} of the time. A change of the cut takes "
         f"{duration(switching.switch_s)}, and jobs are assumed to last {JOB_HOURS} hours. {' '.join(switching.shares)}"
     )
@@ -153,7 +153,7 @@ def _alone(alone: LabAlone) -> str:
         f"{count(alone.batch)} a step, at {count(alone.tokens_per_s)} tokens/s."
     )
     if alone.machines > 1:
-        text += f" Its cards form {alone.machines} participants."
+        text += f" Its GPUs form {alone.machines} participants."
     if alone.offloading_bytes:
         text += f" It offloads, and needs {size(alone.offloading_bytes)} of main memory."
     return text
@@ -171,5 +171,5 @@ def _whole_replicas(whole: WholeReplicas | None) -> str:
     )
     text += f", and needs {whole.token_factor:.2f} times the tokens." if whole.token_factor > 1 else "."
     if whole.faster_below_mbps is not None:
-        text += f" It is faster with lines below about {whole.faster_below_mbps:,.0f} Mbit/s."
+        text += f" It is faster with a bandwidth below about {whole.faster_below_mbps:,.0f} Mbit/s."
     return text

@@ -163,4 +163,4 @@ def _lab_notes(plan: RunPlan, founders: Founders) -> Iterator[str]:
         yield f"The door would refuse some of these contributors. It needs public.min_up_mbps={math.floor(slowest)}."
     weakest = min(map(peak_tflops, homes), default=math.inf)
     if weakest < plan.config.public.min_tflops:
-        yield f"The door would refuse some of their cards. It needs public.min_tflops={math.floor(weakest)}."
+        yield f"The door would refuse some of their GPUs. It needs public.min_tflops={math.floor(weakest)}."

@@ -51,7 +51,7 @@ from sharding.train_config import TrainConfig
 
 USABLE_MEMORY = 0.85
 """The share of the free memory that a machine offers. Ray and checkpoints need the rest, and on a card the desktop."""
-FULL_CARDS = "The model fits only if the cards keep all of their free memory: start no other program on them."
+FULL_CARDS = "The model fits only if the GPUs keep all of their free memory: start no other program on them."
 OF_TWO = "But the other two would together have the whole model, and lose it with either of their keys."
 SPARE_DISK = 1_000_000_000
 """This many bytes of a disk are not offered for weights."""

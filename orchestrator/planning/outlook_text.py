@@ -120,7 +120,7 @@ def _alone(alone: LabAlone | None) -> str:
 
 def _memory(card_gib: float, main_gib: float) -> str:
     main = f"{size(main_gib * GIB)} of main memory"
-    return f"{size(card_gib * GIB)} on the card, {main}" if card_gib else main
+    return f"{size(card_gib * GIB)} on the GPU, {main}" if card_gib else main
 
 
 def _mbps(rate: float) -> str:
@@ -128,12 +128,10 @@ def _mbps(rate: float) -> str:
 
 
 def _lab(needs: LabNeeds) -> str:
-    kind = "cards" if needs.card_memory_gib else "machines"
+    kind = "GPUs" if needs.card_memory_gib else "machines"
     text = f"{needs.machines:,} {kind} (each {_memory(needs.card_memory_gib, needs.main_memory_gib)})"
     if needs.holders:
-        text += (
-            f", {needs.holders:,} holders without a card (each {size(needs.holder_memory_gib * GIB)} of main memory)"
-        )
+        text += f", {needs.holders:,} holders without a GPU (each {size(needs.holder_memory_gib * GIB)} of main memory)"
     text += f", and a link of {_mbps(needs.up_mbps)} up and {_mbps(needs.down_mbps)} down."
     if needs.averaging_up_mbps > needs.up_mbps or needs.averaging_down_mbps > needs.down_mbps:
         text += f" Its averages use {_mbps(needs.averaging_up_mbps)} up and {_mbps(needs.averaging_down_mbps)} down."

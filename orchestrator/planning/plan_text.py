@@ -120,7 +120,7 @@ def _table(*columns: str, gap: int = 2) -> Table:
     """Return a table that fits into 80 columns: sentences wrap, and numbers never do."""
     table = Table(box=None, padding=(0, gap, 0, 0), pad_edge=False, header_style="dim")
     for name in columns:
-        left = name in ("", "limit", "participant", "box", "layers", "other settings", "training")
+        left = name in ("", "limit", "participant", "node", "layers", "other settings", "training")
         table.add_column(name, justify="left" if left else "right", no_wrap=name not in ("limit", "training"))
     return table
 
@@ -161,14 +161,14 @@ def _why_unfit(plan: RunPlan) -> str:
     needed = layout.stages * layout.replicas
     in_lab = sum(one.lab is not None for one in plan.participants)
     if plan.best.lab_traffic is not None and needed > in_lab:
-        return f"it starts {needed:,} founders with a card, and the lab has {in_lab:,}"
+        return f"it starts {needed:,} founders with a GPU, and the lab has {in_lab:,}"
     if needed > there:
         return f"it needs {needed:,} participants, not {there:,}"
     local = plan.config.local
     if any(machine.box for machine in plan.participants):
         return (
-            f"with layout.stages={layout.stages} and {_number(local.world_size, 'card')} for each, its stages do not "
-            "fit the participants' cards, or a site's share of the model"
+            f"with layout.stages={layout.stages} and {_number(local.world_size, 'GPU')} for each, its stages do not "
+            "fit the participants' GPUs, or a site's share of the model"
         )
     return f"with layout.stages={layout.stages}, its stages do not fit into the participants' memory"
 
@@ -195,7 +195,7 @@ def describe_limit(planned: PlannedLayout, plan: RunPlan) -> str:
 
 def _device_limit(planned: PlannedLayout, limit: SpeedLimit) -> str:
     use = planned.boxes[planned.members.index(limit.participant)] if planned.boxes else None
-    return "the bus between the cards" if use and use.bus_s > use.microbatch_s / 2 else "compute"
+    return "the bus between the GPUs" if use and use.bus_s > use.microbatch_s / 2 else "compute"
 
 
 def _link_limit(planned: PlannedLayout, plan: RunPlan, limit: SpeedLimit) -> str:
@@ -433,7 +433,7 @@ def _participants(plan: RunPlan) -> Table:
 
 def _boxes(plan: RunPlan) -> Table:
     """Return how the cards of each box share its stage, and what they wait for their bus."""
-    table = _table("box", "tensor", "data", "ZeRO", "offload", "Gbit/s", "bus waits", "each card", "main memory", gap=1)
+    table = _table("node", "tensor", "data", "ZeRO", "offload", "Gbit/s", "bus waits", "each GPU", "main memory", gap=1)
     boxes = [figures for figures in participant_figures(plan.best, plan) if figures.degrees]
     for box in boxes[:MAX_PARTICIPANTS]:
         degrees = box.degrees

@@ -412,7 +412,7 @@ def _why_nothing_fits(config: RunConfig, participants: Sequence[PlannedParticipa
         return (
             "No layout fits: an open run begins with one of the lab's machines in each stage, and the lab has "
             f"{in_lab}. With so few stages, one is larger than the memory or layout.max_model_share={share:g} allow. "
-            "Add machines to the lab, list each of its cards as a machine, or use a smaller model."
+            "Add machines to the lab, list each of its GPUs as a machine, or use a smaller model."
         )
     if stages < 2 and share < 1:
         return (

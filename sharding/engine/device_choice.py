@@ -63,7 +63,7 @@ def _unusable(cause: str, device: str) -> UnusableGpuError:
         problem = f"torch {torch.__version__} cannot use Apple's GPU: {cause}"
         return UnusableGpuError(problem, f"Use a Mac with Apple silicon and macOS 14 or newer, {instead}")
     if accelerator(device) is AMD:
-        problem = f"torch {torch.__version__} (built for ROCm {torch.version.hip}) cannot use an AMD card: {cause}"
+        problem = f"torch {torch.__version__} (built for ROCm {torch.version.hip}) cannot use an AMD GPU: {cause}"
         return UnusableGpuError(problem, f"Check `rocminfo` and that you are in the group `render`, {instead}")
     wheel = f"torch {torch.__version__} (built for {f'CUDA {torch.version.cuda}' if torch.version.cuda else 'CPUs'})"
     driver = find_driver()
@@ -152,7 +152,7 @@ def explaining_memory(local: LocalConfig, *, in_pass: bool = False, serves: bool
             "local.zero_stage=3": not serves and local.data_parallel > 1 and local.zero_stage < 3,
             "local.offload=cpu": not serves and on_gpu and local.for_device().offload == "none",
             "local.offload=disk": not serves and not on_gpu and local.offload != "disk",
-            "a larger card by CUDA_VISIBLE_DEVICES": on_gpu and _has_unlike_cards(),
+            "a larger GPU by CUDA_VISIBLE_DEVICES": on_gpu and _has_unlike_cards(),
         }
         remedies = "".join(f"{remedy}, " for remedy, helps in useful.items() if helps)
         text = f"{_gpu_memory(local.device) if on_gpu else 'the machine'} is out of memory. "

@@ -154,4 +154,4 @@ def check_bus(device: str) -> None:
         remedy = f"{NO_DIRECT_TRANSFERS}=1 has not helped; NCCL_DEBUG=INFO shows more"
     else:
         remedy = f"An IOMMU or PCIe's ACS may block direct transfers between them: set {NO_DIRECT_TRANSFERS}=1"
-    raise BusError(f"an all-reduce between its cards {problem}. {remedy}. `tessera doctor --device` tries the bus.")
+    raise BusError(f"an all-reduce between its GPUs {problem}. {remedy}. `tessera doctor --device` tries the bus.")

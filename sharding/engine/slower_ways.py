@@ -61,13 +61,13 @@ def slower_way(run: Sections, stage: StageSpec, device: str, work: Microbatches,
     blocks = len(stage.layers)
     longer = (hoped - kept) / (_PASS_COST * blocks + blocks - hoped)
     return (
-        f"has {(planned_room - room) / 2**30:.2f} GiB less free on a card than planned, so it recomputes "
+        f"has {(planned_room - room) / 2**30:.2f} GiB less free on a GPU than planned, so it recomputes "
         f"{blocks - kept} of its {blocks} blocks instead of {blocks - hoped}, and computes about {longer:.0%} longer"
     )
 
 
 def _lacks(nbytes: int, on_gpu: bool) -> str:
-    return f"lacks {nbytes / 2**30:.2f} GiB {'on a card' if on_gpu else 'in each rank'}"
+    return f"lacks {nbytes / 2**30:.2f} GiB {'on a GPU' if on_gpu else 'in each rank'}"
 
 
 def _traffic(run: Sections, device: str, nbytes: int) -> str:

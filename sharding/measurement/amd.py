@@ -41,7 +41,7 @@ def amd_cards() -> list[AmdCard]:
         output = subprocess.check_output(command, cwd=root, text=True, timeout=TIMEOUT_S)
         return [AmdCard(*one) for one in json.loads(output.strip().rpartition("\n")[2])]
     except (subprocess.SubprocessError, ValueError) as error:
-        log.warning("torch cannot list this machine's AMD cards (%s). `tessera doctor` looks for the cause.", error)
+        log.warning("torch cannot list this machine's AMD GPUs (%s). `tessera doctor` looks for the cause.", error)
         return []
 
 

@@ -112,7 +112,7 @@ def seated(
         degrees = _best_degrees(config, Box(cards, math.inf).keeping(Degrees.of(local), chosen), seat.degrees)
     if degrees is None:
         own = " ".join(f"local.{one}={getattr(local, one)}" for one in chosen)
-        raise ConfigError(f"{own} cannot split this model over {cards} cards. Leave it out to use the plan's degrees.")
+        raise ConfigError(f"{own} cannot split this model over {cards} GPUs. Leave it out to use the plan's degrees.")
     if "local.threads" not in given:  # the ranks share the cores
         local = replace(local, threads=max(1, local.threads * local.world_size // degrees.cards))
     return replace(config, local=degrees.applied_to(local))
@@ -122,15 +122,15 @@ def _usable_cards(config: RunConfig, seat: SeatPlan, name: str, needed: int, fre
     """Return how many cards the job has. Raises ConfigError if they are too few or too small."""
     if len(free.gpus) < needed:
         raise ConfigError(
-            f"The seat {name} needs {needed} {'card' if needed == 1 else 'cards'}, but this machine has "
+            f"The seat {name} needs {needed} {'GPU' if needed == 1 else 'GPUs'}, but this machine has "
             f"{len(free.gpus)}: run this command in a job with --gpus-per-node={needed}."
             + _with_fewer(config, seat, free)
         )
     least = min(free.gpus)
     if least < LEAST_MEMORY * seat.card_bytes and not config.local.ignore_memory_estimate:
         raise ConfigError(
-            f"The seat {name} was cut for cards with {seat.card_bytes / 2**30:.0f} GiB, but one here has only "
-            f"{least / 2**30:.0f} GiB free: ask for the cards that you have declared."
+            f"The seat {name} was cut for GPUs with {seat.card_bytes / 2**30:.0f} GiB, but one here has only "
+            f"{least / 2**30:.0f} GiB free: ask for the GPUs that you have declared."
         )
     return len(free.gpus)
 
@@ -142,7 +142,7 @@ def _with_fewer(config: RunConfig, seat: SeatPlan, free: FreeMemory) -> str:
         return ""
     return (
         f" Or add local.tensor_parallel={degrees.tensor_parallel} local.data_parallel={degrees.data_parallel} to it, "
-        "which is slower, and works if the stage fits into fewer cards."
+        "which is slower, and works if the stage fits into fewer GPUs."
     )
 
 

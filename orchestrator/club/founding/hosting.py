@@ -151,7 +151,7 @@ def check_names(labs: Sequence[Lab], path: str) -> None:
             raise ConfigError(f"{path}: the site's name{str(error).removeprefix('--name')}") from None
         if lab_of(name) != name:
             raise ConfigError(
-                f"{path}: {name} would name a further box of {lab_of(name)}. List each lab under a name of its own, "
+                f"{path}: {name} would name a further node of {lab_of(name)}. List each lab under a name of its own, "
                 "without `count`."
             )
 

@@ -335,7 +335,7 @@ def plan_lines(notice: Notice) -> Iterator[str]:
     for founder in sorted(notice.founders, key=lambda one: one.stage):
         seat = notice.labs.seats[founder.name]
         blocks = f", with {layers[founder.stage]} of {sum(layers)} layers" if founder.stage < len(layers) else ""
-        devices = f"{seat.cards} {'card' if seat.on_gpu else 'processor rank'}{'s' if seat.cards > 1 else ''}"
+        devices = f"{seat.cards} {'GPU' if seat.on_gpu else 'processor rank'}{'s' if seat.cards > 1 else ''}"
         degrees = degrees_text(seat.degrees)
         yield f"{founder.name} holds stage {founder.stage}{blocks}, on {devices}{': ' if degrees else '.'}{degrees}"
     if notice.chosen:

@@ -89,7 +89,7 @@ def lacking_for_cuts(config: RunConfig, training: Training, boxes: Mapping[str, 
     """Return what labs with these numbers of boxes lack to change their cut; an empty text if nothing."""
     crowded = [lab for lab, count in boxes.items() if count > 1]
     needs = {
-        f"one box for each lab, unlike {names(crowded) if crowded else ''}": not crowded,
+        f"one node for each lab, unlike {names(crowded) if crowded else ''}": not crowded,
         f"{_FEWEST_LABS} to {MOST_LABS} labs": _FEWEST_LABS <= len(boxes) <= MOST_LABS,
         "layout.replicas=1": config.layout.replicas == 1,
         "averaging.interval=1": config.averaging.interval == 1,

@@ -39,7 +39,7 @@ USES = {
         "A small lab, strangers and 3 billion parameters",
         "plan --config {} --participants {participants}",
     ),
-    "open_8b.yaml": ("The same with 8 billion, for larger cards", "plan --config {} --participants {participants}"),
+    "open_8b.yaml": ("The same with 8 billion, for larger GPUs", "plan --config {} --participants {participants}"),
     "open_small.yaml": ("The same design on one machine", "simulate --config {}"),
 }
 """Run config -> what it is for, and the next command."""

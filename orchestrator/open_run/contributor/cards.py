@@ -155,7 +155,7 @@ def own_seat(run_id: str, *, is_restarted: bool) -> str:
         if (other.folder / CARD_FILE).read_text() == card_id(0):
             raise ConfigError(
                 f"{other.sentence} `tessera leave {run_id} {other.folder.name}` ends that command. A further one needs "
-                f"a card of its own, as with {card_variable()}=1."
+                f"a GPU of its own, as with {card_variable()}=1."
             )
     return os.environ.setdefault(SEAT, _seat_of(card_id(0))) if others else os.environ.get(SEAT, "")
 

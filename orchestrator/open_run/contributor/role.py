@@ -170,7 +170,7 @@ class ContributorRole:
             return []
         cards, limit = usable_cards(config, terms, machine, self._settings)
         why = f"There is no room for more in {limit}." if limit else "limits.cards=1 would use only one."
-        say(f"It uses {len(cards)} of its {len(machine.free.gpus)} cards, each with a seat of its own. {why}")
+        say(f"It uses {len(cards)} of its {len(machine.free.gpus)} GPUs, each with a seat of its own. {why}")
         return cards
 
     def _start_cards(self) -> None:

@@ -376,7 +376,7 @@ def _validated(entry: dict[Any, Any], kind: type[T], adapter: TypeAdapter[T]) ->
         return adapter.validate_python({key: _meant(key, value) for key, value in entry.items()})
     except ValidationError as error:
         key = str(error.errors()[0]["loc"][0])
-        other = " For another card, give tflops and memory_gib in its place." if key == "gpu" else ""
+        other = " For another GPU, give tflops and memory_gib in its place." if key == "gpu" else ""
         raise _EntryError(key, f"{key}={quoted(entry[key])} must be {known[key].allowed}.{other}") from None
 
 
@@ -395,9 +395,9 @@ def _checked(entry: Any) -> ParticipantEntry:
     if checked.gpus > 1 and checked.device == "cpu":
         raise _EntryError("device", f"device=cpu contradicts gpus={checked.gpus}.")
     if checked.ranks > 1 and checked.device != "cpu":
-        raise _EntryError("ranks", "ranks is for device=cpu. Give the number of cards as gpus.")
+        raise _EntryError("ranks", "ranks is for device=cpu. Give the number of GPUs as gpus.")
     if checked.bus_gbps is not None and checked.gpus == 1:
-        raise _EntryError("bus_gbps", "bus_gbps is the speed between the cards of one machine, so it needs gpus.")
+        raise _EntryError("bus_gbps", "bus_gbps is the speed between the GPUs of one machine, so it needs gpus.")
     if checked.bus_gbps is not None and checked.tokens_per_s is not None:
         raise _EntryError("bus_gbps", "A measured tokens_per_s already includes the bus, so leave bus_gbps out.")
     _check_units(checked)
@@ -429,15 +429,15 @@ def _card_memory_gib(entry: ParticipantEntry, card_name: str) -> float | None:
     written = f"memory_gib={entry.memory_gib:g}"
     if each > _MOST_OVER_SHEET * named:
         raise _EntryError(
-            "memory_gib", f"{written} is far more than the {named:g} GiB of one {entry.gpu}. Give one card's, in GiB."
+            "memory_gib", f"{written} is far more than the {named:g} GiB of one {entry.gpu}. Give one GPU's, in GiB."
         )
     is_small = each < _LEAST_OF_SUM * named and each != _SMALLER_MODELS_GIB.get(str(entry.gpu))
     if is_sum and is_small:
         larger = f"{re.sub(r'-[0-9]+gb$', '', str(entry.gpu))}-{entry.memory_gib:.0f}gb"
         raise _EntryError(
             "memory_gib",
-            f"{written} could be the sum of {entry.gpus} cards, or the memory of each. For the sum, write "
-            f"`memory_gib: {each:.4g}`. For larger cards, write `gpu: {larger}` and leave memory_gib out.",
+            f"{written} could be the sum of {entry.gpus} GPUs, or the memory of each. For the sum, write "
+            f"`memory_gib: {each:.4g}`. For larger GPUs, write `gpu: {larger}` and leave memory_gib out.",
         )
     return each
 

@@ -81,7 +81,7 @@ def try_bus(cards: int) -> Bus:
         return direct
     through_host = measure_bus(cards, {NO_DIRECT_TRANSFERS: "1"})
     if through_host.gbps > 2 * direct.gbps:
-        problem = direct.problem or f"an all-reduce between the cards crawls at {direct.gbps:g} Gbit/s"
+        problem = direct.problem or f"an all-reduce between the GPUs crawls at {direct.gbps:g} Gbit/s"
         return replace(direct, gbps=through_host.gbps, problem=problem, needs_host=True)
     if direct.is_broken and through_host.is_broken:
         return replace(direct, problem=f"{direct.problem}, also with {NO_DIRECT_TRANSFERS}=1")
@@ -106,8 +106,8 @@ def measure_bus(cards: int, variables: dict[str, str], device: str = "cuda") -> 
                     process.start()
                 stack.callback(process.join, EXIT_S)
                 stack.callback(process.kill)
-            _reports(pipes, START_S, _TrialError(f"the cards' processes have not started within {START_S:.0f} s"))
-            late = _BrokenBusError(f"an all-reduce between the cards has not ended within {DEADLINE_S:.0f} s")
+            _reports(pipes, START_S, _TrialError(f"the GPUs' processes have not started within {START_S:.0f} s"))
+            late = _BrokenBusError(f"an all-reduce between the GPUs has not ended within {DEADLINE_S:.0f} s")
             seconds = max(_reports(pipes, DEADLINE_S, late))
         except (_TrialError, OSError) as error:
             problem = without_personal_details(str(error))
@@ -129,7 +129,7 @@ def _reports(pipes: Sequence[Connection], timeout_s: float, late: _TrialError) -
         try:
             report = pipe.recv()
         except EOFError:
-            raise _TrialError(f"the process of card {pipes.index(pipe)} has crashed") from None
+            raise _TrialError(f"the process of GPU {pipes.index(pipe)} has crashed") from None
         if isinstance(report, _TrialError):
             raise report
         numbers.append(report)
@@ -158,13 +158,13 @@ def _rank(
         output.send(0.0)
         dist.all_reduce(values)  # NCCL connects in its first call
         if not (values.cpu() == ranks * (ranks + 1) / 2).all():
-            raise _BrokenBusError("an all-reduce between the cards gives wrong sums")
+            raise _BrokenBusError("an all-reduce between the GPUs gives wrong sums")
         # Only an all-to-all connects every pair of ranks, which takes most of the shared memory that a run needs.
         received = torch.empty_like(values[:ranks])
         counts = [1] * ranks  # with these, torch calls NCCL as it does in a run
         dist.all_to_all_single(received, torch.full((ranks,), rank + 1.0).to(device), counts, counts)
         if received.tolist() != list(range(1, ranks + 1)):
-            raise _BrokenBusError("an all-to-all between the cards delivers wrong values")
+            raise _BrokenBusError("an all-to-all between the GPUs delivers wrong values")
         dist.all_reduce(values[:1])  # all ranks have finished these comparisons
         accelerator(device).synchronize()
         began = time.perf_counter()

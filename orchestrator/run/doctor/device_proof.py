@@ -143,11 +143,11 @@ def _check_own_bus(cards: int, console: Console) -> None:
         )
     elif bus.is_broken:
         raise ConfigError(
-            f"This machine does not take part, because {bus.problem}. Use one card, with local.data_parallel=1 and "
+            f"This machine does not take part, because {bus.problem}. Use one GPU, with local.data_parallel=1 and "
             "local.tensor_parallel=1."
         )
     elif bus.problem:
-        text = f"the bus between the cards could not be checked: {bus.problem}"
+        text = f"the bus between the GPUs could not be checked: {bus.problem}"
     else:
         return
     console.print(f"Warning (devices): {text}.")

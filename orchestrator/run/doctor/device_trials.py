@@ -159,7 +159,7 @@ def _lora(replica: Replica, result: TrialResult) -> None:
         result.skipped = NO_BITSANDBYTES.removesuffix(".")
         return
     if any(replica.exchange(not replica.is_reference and is_too_old_for_4_bits(replica.local.device))):
-        result.skipped = "bitsandbytes has no kernels for this card"
+        result.skipped = "bitsandbytes has no kernels for this GPU"
         return
     config = {name: getattr(MODEL, name) for name in ("vocab_size", "hidden_size", "intermediate_size")}
     config |= {"model_type": "llama", "num_hidden_layers": MODEL.num_layers, "max_position_embeddings": 256}
@@ -264,7 +264,7 @@ def _open_plan(replica: Replica, result: TrialResult) -> None:
     device = choose_device(replica.local.device)
     kind = accelerator(device)
     if device == "cpu":
-        result.skipped = "the plan is for cards"
+        result.skipped = "the plan is for GPUs"
         return
     tokens, labels = _samples(1, 8 * TIMED_TOKENS)
     config = _open_config(replica, replace(TIMED_MODEL, num_layers=4 * TIMED_MODEL.num_layers), tokens.size)

@@ -175,7 +175,7 @@ def check_line(greeter: Greeter | None, address: str) -> Iterator[Finding]:
 
     greeter: None if this machine has no certificate of the participant's run.
     """
-    about = f"line to {address}"
+    about = f"link to {address}"
     if greeter is None:
         yield good(about, "it is measured if you add a ticket of the run, or mesh.invitation_dir and mesh.participants")
         return

@@ -37,7 +37,7 @@ ACTIVITIES = {
     "optimizer": "optimizer",
     "codec": "codec",
     "other": "exports, hashes, snapshots",
-    "link": "waiting for a line",
+    "link": "waiting for a link",
     "peers": "waiting for averaging and agreement",
     "idle": "no microbatch",
 }

@@ -207,10 +207,10 @@ def _waiting(workers: Mapping[str, StepProfile], highest: float, period: str) ->
     peers, idle = (sum(getattr(one, what) for one in workers.values()) / seconds for what in ("peers", "idle"))
     busiest = max(highest, *(one.busy / one.seconds for one in workers.values()))
     if busiest < MIN_LOAD:
-        nothing = f"No shard and no line is busy for more than {_at_most(busiest)} {period}"
+        nothing = f"No shard and no link is busy for more than {_at_most(busiest)} {period}"
     else:
         nothing = (
-            f"No line, and no stage in the mean of its replicas, is busy for more than {_at_most(highest)} {period}"
+            f"No link, and no stage in the mean of its replicas, is busy for more than {_at_most(highest)} {period}"
         )
     if peers > idle:
         sentence = (

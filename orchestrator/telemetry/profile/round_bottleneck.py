@@ -80,7 +80,7 @@ class _Round:
         profiles = {name: self.record.profiles[name] for name in names if name in self.record.profiles}
         linked = [name for name, profile in profiles.items() if profile.busy / seconds < CLEAR * loads[name]]
         if 2 * sum(self.work[name] for name in linked) <= sum(self.work[name] for name in profiles):
-            return Bottleneck(Limit.SHARDS, tuple(names), stage, load, f"the cards of stage {stage} ({_some(names)})")
+            return Bottleneck(Limit.SHARDS, tuple(names), stage, load, f"the GPUs of stage {stage} ({_some(names)})")
         homes = [name for name in linked if name in self.homes]
         if not homes:
             return site

@@ -41,7 +41,7 @@ def test_four_labs_approve_a_cut_for_each_three_within_their_shares(labs):
     ("machines", "setting", "need"),
     [
         (dict.fromkeys("AB", (TWO_RANKS,)), "layout.max_model_share=0.6", "3 to 8 labs"),
-        (FOUR | {"B": (SLOW, SLOW)}, "layout.replicas=1", "one box for each lab, unlike B"),
+        (FOUR | {"B": (SLOW, SLOW)}, "layout.replicas=1", "one node for each lab, unlike B"),
         (FOUR, "serve.after_training=true", "serve.after_training=false"),
     ],
 )

@@ -132,7 +132,7 @@ def test_a_file_with_sites_that_cannot_found_a_club_is_refused(labs):
     assert "Name a --relay" in refusal(THREE, "--name", "A")
     assert "Give your own lab as --name" in refusal(THREE, "--relay", "127.0.0.1:1")
     assert "all labs" in refusal({"A": [CPU, CPU]}, "--name", "A")
-    assert "further box of B" in refusal({"A": [CPU], "B-2": [CPU]}, "--name", "A")
+    assert "further node of B" in refusal({"A": [CPU], "B-2": [CPU]}, "--name", "A")
     labs.invite(THREE)
     write_plans(labs.mail, {"B": [CPU, CPU]})
     assert "tickets for only 1" in labs.declare("B", code=2)
@@ -160,7 +160,7 @@ def test_a_job_uses_all_its_cards_and_says_if_they_do_not_fit_its_seat(labs):
     labs.run("A", "host", "--found", "local.tensor_parallel=2")
     assert labs.notice("A").labs.seats["A"].degrees.tensor_parallel == 2
 
-    for free, words in ((cards(0), "--gpus-per-node=4"), (cards(2), "needs 4 cards"), (cards(4, 11), "only 11 GiB")):
+    for free, words in ((cards(0), "--gpus-per-node=4"), (cards(2), "needs 4 GPUs"), (cards(4, 11), "only 11 GiB")):
         with pytest.raises(ConfigError, match=words):
             labs.job_config("B", free)
     with pytest.raises(ConfigError) as refused:

@@ -240,9 +240,9 @@ def test_the_plan_begins_with_the_gain_under_the_labs_shares_of_time(tmp_path):
 @pytest.mark.parametrize(
     ("labs", "reason"),
     [
-        (sites(3, more="time_share: 0.7, "), "enough labs have their cards for only"),
-        (sites(4, more="time_share: 0.3, "), "enough labs have their cards for only 8.4 %"),
-        (sites(4, 1000, "time_share: 0.7, ", "{gpu: h100, gpus: 2}"), "the lines are too slow"),
+        (sites(3, more="time_share: 0.7, "), "enough labs have their GPUs for only"),
+        (sites(4, more="time_share: 0.3, "), "enough labs have their GPUs for only 8.4 %"),
+        (sites(4, 1000, "time_share: 0.7, ", "{gpu: h100, gpus: 2}"), "the bandwidth is too low"),
     ],
     ids=["three labs", "small shares", "fast cards on slow lines"],
 )
@@ -300,4 +300,4 @@ def test_slow_lines_are_named_if_they_limit_the_cuts_but_not_the_best_layout(tmp
     with_h100s = (RUN_CONFIGS / "labs.participants.yml").read_text().replace("rtx-4090", "h100")
     (tmp_path / "labs.yaml").write_text(with_h100s)
     plan = make_plan(load(str(RUN_CONFIGS / "labs.yaml")), str(tmp_path / "labs.yaml"), 0, (), given=())
-    assert "hardly pays, because the lines are too slow" in first_lines(plan)["Gain"]
+    assert "hardly pays, because the bandwidth is too low" in first_lines(plan)["Gain"]

@@ -154,7 +154,7 @@ def test_every_known_card_has_a_name_of_its_own():
     ["NVIDIA GeForce RTX 4090 Laptop GPU", "RTX 3090 Ti", "NVIDIA A10G", "NVIDIA A100-SXM4-40GB MIG 1g.5gb", "80GB"],
 )
 def test_a_card_with_a_similar_name_is_not_taken_for_a_known_one(tmp_path, printed):
-    with pytest.raises(ConfigError, match="For another card, give tflops"):
+    with pytest.raises(ConfigError, match="For another GPU, give tflops"):
         read(tmp_path, f"- gpu: {printed}")
 
 
@@ -212,7 +212,7 @@ def test_a_plain_list_has_no_lab_and_means_the_same_as_contributors(tmp_path: Pa
         ("gpu: h100", "gpu: h100, stay_hours: 1", "line 5: stay_hours is for contributors"),
         ("  - {name: home", "  {name: home", "line 6: contributors must be a list"),
         ("stay_hours: 2", "stay_hours: 0", "line 7: stay_hours=0 must be a number"),
-        ("rtx-4090", "rtx-3080", "For another card, give tflops and memory_gib"),
+        ("rtx-4090", "rtx-3080", "For another GPU, give tflops and memory_gib"),
     ],
 )
 def test_a_mistake_in_a_file_with_a_lab_names_its_line(tmp_path: Path, right: str, wrong: str, message: str) -> None:
@@ -258,7 +258,7 @@ def test_sites_have_boxes_a_line_and_a_share_of_time(tmp_path):
         ("name: south\n    count: 2", "name: north", "2 sites have the name north"),
         ("count: 2}", "up_mbps: 1}", "line 6: The lab's machines share one connection"),
         ("count: 2}", "site: a}", "line 6: site needs the section `sites`"),
-        ("gpus: 4, ", "", "line 11: bus_gbps is the speed between the cards of one machine"),
+        ("gpus: 4, ", "", "line 11: bus_gbps is the speed between the GPUs of one machine"),
         ("gpu: rtx-4090", "tokens_per_s: 9", "line 11: A measured tokens_per_s already includes the bus"),
         ("true\n    machines", "true\n    boxes", "line 7: A site needs `machines`"),
         ("sites:", "contributors: []\nsites:", "line 1: A file with sites has no other section"),
@@ -300,7 +300,7 @@ def test_a_sites_line_with_a_point_for_thousands_is_refused(tmp_path):
 
 
 def test_a_memory_that_could_be_a_sum_or_that_of_larger_cards_is_questioned(tmp_path):
-    with pytest.raises(ConfigError, match="could be the sum of 4 cards") as refusal:
+    with pytest.raises(ConfigError, match="could be the sum of 4 GPUs") as refusal:
         read(tmp_path, "- {gpu: rtx-4090, gpus: 4, memory_gib: 48}")
     as_sum, as_larger = re.findall("`(.*?)`", str(refusal.value))
     small, large = read(tmp_path, f"- {{gpu: rtx-4090, gpus: 4, {as_sum}}}\n- {{name: b, gpus: 4, {as_larger}}}")

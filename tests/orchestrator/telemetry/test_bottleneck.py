@@ -100,7 +100,7 @@ def test_the_advice_for_a_slow_line_fits_what_it_sends(
 def test_if_nothing_is_busy_the_run_waits_for_microbatches_or_for_agreement() -> None:
     one = found({})
     assert (one.limit, one.participants, one.stage, one.share) == (Limit.LATENCY, (), None, 0.7)
-    assert "No shard and no line is busy for more than 30 % of the time" in one.sentence
+    assert "No shard and no link is busy for more than 30 % of the time" in one.sentence
     one = found(dict.fromkeys(STAGES, profile(peers=5.0)))
     assert (one.limit, one.share) == (Limit.AGREEMENT, 0.5)
     assert "averaging and agreement, for which shards wait 50 % of the time" in one.sentence

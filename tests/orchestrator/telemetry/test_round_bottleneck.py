@@ -41,7 +41,7 @@ THIN = {"down_bytes_per_s": 1.5e5}
 @pytest.mark.parametrize(
     ("status", "named"),
     [
-        (status_of(card_s=72.0, card={"forward": 72.0, "receiving": 76.0}), "the cards of stage 1 (card), busy 90 %"),
+        (status_of(card_s=72.0, card={"forward": 72.0, "receiving": 76.0}), "the GPUs of stage 1 (card), busy 90 %"),
         (status_of(home_s=72.0, card={"receiving": 76.0}), "the uplinks of ann, ben or the lab's downlink"),
         (status_of(home_s=72.0), "the uplinks of ann, ben, busy 90 % of the work"),
         (status_of(home_s=72.0, ann=THIN, ben=THIN), "the downlinks of ann, ben"),

@@ -108,7 +108,7 @@ def test_no_link_of_the_mesh_leads_to_a_lost_participant(quickstart):
 
 
 def test_no_bar_is_longer_than_the_sentence_allows():
-    assert "No shard and no line is busy for more than 59 %" in found({"a1": profile(5.84)}).sentence
+    assert "No shard and no link is busy for more than 59 %" in found({"a1": profile(5.84)}).sentence
     assert "no stage in the mean of its replicas, is busy for more than 55 %" in found({"a1": profile(8)}).sentence
 
 

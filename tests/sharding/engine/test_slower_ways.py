@@ -38,7 +38,7 @@ def test_a_shard_with_the_planned_memory_or_more_says_nothing(line):
 def test_gradients_that_travel_for_every_microbatch_are_named_with_their_cost(line, planned_gib):
     """The stage has 2.27 billion parameters. The whole sum takes 7/8 of their 9.08 GB more, which is 7.40 GiB."""
     found = line(7, planned_gib)
-    assert found.startswith("lacks 0.40 GiB on a card to keep the sum of its gradients")
+    assert found.startswith("lacks 0.40 GiB on a GPU to keep the sum of its gradients")
     assert "9.08 GB for every microbatch" in found and "83.0 s a step" in found
 
 

@@ -80,7 +80,7 @@ def test_cards_stay_busy_although_a_large_mesh_gathers_its_results():
 @pytest.mark.parametrize(
     ("up", "down", "lab", "named"),
     [
-        (200, 1000, {}, "the cards of stage 2"),
+        (200, 1000, {}, "the GPUs of stage 2"),
         (5, 1000, {}, "the uplinks of c"),
         (200, 5, {}, "the downlinks of c"),
         (200, 1000, {"down": 15}, "the lab's downlink"),

@@ -105,7 +105,7 @@ def test_a_bus_that_is_slow_either_way_is_no_fault(machine):
 
 def test_a_guest_whose_bus_hangs_either_way_is_refused(machine):
     machine(HANGS, HANGS)
-    with pytest.raises(ConfigError, match=f"hangs, also with {DETOUR}=1. Use one card"):
+    with pytest.raises(ConfigError, match=f"hangs, also with {DETOUR}=1. Use one GPU"):
         join()
 
 

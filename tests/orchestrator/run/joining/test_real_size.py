@@ -132,14 +132,14 @@ def test_one_command_uses_all_cards_that_the_machine_and_its_owner_have_room_for
         os.environ.update(started.call_args.kwargs["env"])
         last = Pc(memory, 24)
         last.join(*settings, name="")
-    assert f"uses {used} of its 4 cards" in first.terminal.getvalue()
+    assert f"uses {used} of its 4 GPUs" in first.terminal.getvalue()
     assert first.configs[0].site.names != last.configs[0].site.names
     assert first.configs[0].limits.gb_per_day == last.configs[0].limits.gb_per_day == 120 / used
 
 
 def test_a_second_command_gets_its_own_seat_under_the_same_account_if_it_has_its_own_card():
     def meanwhile(started):
-        with pytest.raises(ConfigError, match="needs a card of its own"):
+        with pytest.raises(ConfigError, match="needs a GPU of its own"):
             second.join(name="Ada-gpu1")
         os.environ[cards.VISIBLE] = "1"
         second.join(name="Ada-gpu1")
