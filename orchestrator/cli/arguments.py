@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Callable, Sequence
 
 from orchestrator.cli.declaring import Commands, parse_with
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.cli.path_arguments import mark_paths
-from orchestrator.environment.installation.versions import version_line
 from sharding.extensions import Hook
 
 _DECLARE: Hook[Callable[[Commands], None]] = Hook("orchestrator", "commands.*", "declare")
@@ -29,12 +29,24 @@ EPILOG = """examples:
 `tessera COMMAND --help` explains a command and shows an example."""
 
 
+class _PrintVersions(argparse.Action):
+    """Unlike argparse's own action, this reads the packages' metadata only if it is asked to."""
+
+    def __call__(self, parser: argparse.ArgumentParser, options: object, value: object, name: object = None) -> None:
+        from orchestrator.environment.installation.versions import version_line
+
+        sys.stdout.write(f"{version_line()}\n")
+        parser.exit()
+
+
 def argument_parser() -> argparse.ArgumentParser:
     """Return the parser of the whole command line."""
     parser = argparse.ArgumentParser(
         prog="tessera", description=DESCRIPTION, epilog=EPILOG, formatter_class=OverviewFormatter
     )
-    parser.add_argument("--version", action="version", version=version_line(), help="print versions and exit")
+    parser.add_argument(
+        "--version", action=_PrintVersions, nargs=0, default=argparse.SUPPRESS, help="print versions and exit"
+    )
     commands = Commands(parser)
     for add_to in (*_DECLARE.all(), *_EXTEND.all()):
         add_to(commands)
