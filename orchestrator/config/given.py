@@ -273,7 +273,8 @@ def _entry(key: str, entry: Any) -> Any:
     _check_spaces(key, entry)
     mappings = {name for name in entry if (one := config_fields().get(f"{key}[].{name}")) and one.value_type is dict}
     waiting = {name for name in mappings if isinstance(entry[name], str) and has_reference(entry[name])}
-    return entry | {name: _mapping(f"{key}[].{name}", entry[name]) for name in mappings - waiting}
+    unset = {name for name in mappings if entry[name] is None}  # an empty mapping would replace the common one
+    return entry | {name: _mapping(f"{key}[].{name}", entry[name]) for name in mappings - waiting - unset}
 
 
 def _mapping(key: str, value: Any) -> Any:

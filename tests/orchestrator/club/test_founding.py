@@ -12,6 +12,7 @@ import pytest
 
 from actors.participant.storage.state_dir import NOTICE
 from actors.shards.memory_fit import FreeMemory
+from orchestrator.club.folder.host_record import FILE
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.founding.declarations import Declaration, read_mailed
@@ -141,9 +142,12 @@ def test_a_file_with_sites_that_cannot_found_a_club_is_refused(labs):
 
 def test_a_founding_lets_the_trustees_admit_and_serves_only_if_asked(labs):
     shown = labs.run("A", "host", "--sites", "sites.yml", "--dry-run")
-    assert "admission: trustees" in shown and "after_training: false" in shown
+    assert "after_training: false" in shown
     asked = labs.run("A", "host", "--sites", "sites.yml", "--dry-run", "serve.after_training=true")
     assert "after_training: true" in asked
+    labs.invite(THREE)
+    (record,) = (labs.folder / "A").rglob(FILE)
+    assert json.loads(record.read_text())["asked"]["checkpoint.admission"] == "trustees"
 
 
 def test_a_job_uses_all_its_cards_and_says_if_they_do_not_fit_its_seat(labs):

@@ -9,7 +9,7 @@ import pytest
 
 from orchestrator.cli.main import main
 from orchestrator.config.given import from_argument
-from orchestrator.config.loading import as_yaml, load
+from orchestrator.config.loading import as_settings, as_yaml, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import user_settings
 
@@ -194,3 +194,9 @@ def test_a_setting_that_deepspeed_and_tessera_have_is_refused() -> None:
     assert refused(None, f"local.deepspeed={stage}") == f"local.deepspeed {conflict}"
     found = refused(None, f"local.overrides=[{{who: stage-1, deepspeed: {stage}}}]")
     assert found == f"local.overrides[0].deepspeed {conflict}"
+
+
+def test_a_printed_override_keeps_the_common_settings_for_deepspeed(tmp_path: Path) -> None:
+    config = load(None, ["local.deepspeed={steps_per_print: 5}", "local.overrides=[{who: stage-0, threads: 2}]"])
+    (tmp_path / "printed.yaml").write_text(as_yaml(config, values_of=as_settings))
+    assert load(str(tmp_path / "printed.yaml")) == config
