@@ -93,6 +93,8 @@ def _check_ends(config: RunConfig, has_ends: str) -> None:
         raise ConfigError(f"{has_ends}, which need a new model. Use another codec.")
     if codec.custom_name not in ("", codec.name):
         raise ConfigError(f"{has_ends}, which all boundaries get: name it in codec.name, not in codec.overrides.")
+    if config.serve.answers:
+        raise ConfigError(f"{has_ends}, so this model cannot be served. `tessera generate` runs it.")
     for local in variants(config.local).values():
         if local.zero_stage == 3 or local.tensor_parallel > 1:
             raise ConfigError(f"{has_ends}, which work neither with local.zero_stage=3 nor with tensor parallelism.")

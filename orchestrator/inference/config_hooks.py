@@ -16,11 +16,6 @@ class ServingSettings(ConfigExtension):
         model = config.model
         if serve.answers and model.block:
             raise ConfigError(f"The block {model.block!r} has no key-value cache, so this model cannot be served.")
-        if serve.answers and model.ends is not None:
-            raise ConfigError(
-                f"The codec {model.ends.codec!r} has a sender or a receiver, so this model cannot be served. "
-                "`tessera generate` runs it."
-            )
         if not serve.only:
             return
         if config.checkpoint.url:
