@@ -1,14 +1,27 @@
 """The step protocol as a pure state machine: wires its parts together.
 
-See docs/internals/step_protocol.md and docs/glossary.md.
+See docs/internals/step_protocol.md and docs/glossary.md. `protocol.py` follows a step from its plan to its commit.
+
+Each folder of the core imports only those above it:
+
+- `consensus/`: decisions, messages and Paxos, as pure data and functions.
+- `shared/`: the context of all parts, with events, effects, hooks and policies.
+- `pipeline/`: microbatches on their routes.
+- `averaging/`: the all-reduce, and its formats.
+- `recovery/`: checkpoints, transfers of state, changes of view and rollbacks.
+- `rounds/`: a round at the leader and at a replica.
+- `member/`: leading, following, voting and leaving.
+
+`checks/`, `open_run/` and `large_mesh/` are extensions, which the core never imports; see `extension.py`.
 
 To add a message:
 
-1. Define it in the `messages.py` of its folder. Its base class in `actors/steps/consensus/schema.py` says when it is
+1. Define it among the messages of its folder. Its base class in `actors/steps/consensus/schema.py` says when it is
    admitted.
 2. Handle it in a part, with `@on_message`. Timers use `@on_timer`.
-3. Say who may send it in `actors/steps/sender_rules.py`, and the shape of its tensors in `tensor_admission.py`.
-   Say what each of its fields is about in `tests/worlds/field_subjects.py`.
+3. Say who may send it in `actors/steps/sender_rules.py`, or in an extension's `message_hooks.py`. That also puts it
+   on the wire. Say which tensors it may have in `tensor_admission.py`, and what each of its fields is about in
+   `tests/worlds/field_subjects.py`.
 4. A new operation of the shards is an effect (`actors/steps/shared/effects.py`) with an answer (`events.py` beside it).
    `actors/shards/shard.py` performs it, and `tests/worlds/steps/shards.py` in simulations.
 

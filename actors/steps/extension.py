@@ -5,7 +5,7 @@ An extension is a folder of `actors/steps/`, which the core finds by two files a
 - `message_hooks.py` has `RULES`, the sender rule of each of its messages. Every participant imports it, so that all of
   them can decode the same messages.
 - `step_hooks.py` has `extend(context)`, which returns an `Extension`, or None if the run does not use it. It may
-  replace the context's policies (`core/policies.py`), which no part has read at that time.
+  replace the context's policies (`shared/policies.py`), which no part has read at that time.
 """
 
 from __future__ import annotations

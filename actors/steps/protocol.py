@@ -1,6 +1,21 @@
 """The step protocol at one participant: `handle(now, event) -> effects`. See docs/internals/step_protocol.md.
 
-This class creates the parts; `dispatcher.py` decides which of them handles what.
+`StepProtocol` creates the parts, and `dispatcher.py` gives each event to the part that handles it. A step passes
+through them in this order:
+
+1. Plan. It is one member's turn to lead the next slot of Paxos. Its `Leader` enters the `WorkPhase`, in which the
+   `Planner` gives each microbatch a route through the stages. It sends that `Plan` to each member's `PlanFollower`.
+2. Compute. A `MicrobatchOrigin` reads the tokens, and sends them to stage 0. Each `StageWorker` lets its shards compute
+   a pass, and sends the result on as `Forward` or `Backward`. The origin then tells the leader `MicrobatchDone`.
+3. Average. Once every stage has counted every microbatch, the leader's `AveragePhase` sends `StartAveraging`. The
+   `ReplicaRound` of each replica all-reduces its stage's gradient, and the member answers `ReadyToCommit`.
+4. Decide. The leader compares these reports, and proposes a `Decision` that names each stage's average by its hash.
+   Each voter's `PaxosAcceptor` checks it. With a quorum of votes, the leader announces it as `Decided`.
+5. Apply. Each `DecisionLog` takes the decision, and calls the hook `decided` on all parts. `StageState` lets the shards
+   apply the average, and `CheckpointSaver` begins a checkpoint if one is due. The hook `slot_begun` leads back to 1.
+
+No common parameter changes before 5. So after any failure, the leader or its successor asks the members what they hold,
+and returns to 1. `extension.py` says how checks of work, open runs and large meshes attach to this.
 """
 
 from __future__ import annotations
@@ -114,15 +129,21 @@ class StepProtocol:
 
         extensions = extensions_of(context)
         kinds = RoundKinds(context, [kind for extension in extensions for kind in extension.round_kinds])
-        self._worker = worker = StageWorker(context, kinds)
-        self._quorum = quorum = Quorum(context)
+
+        # Saving states, and transferring them.
         weights = WeightFetcher(context)
         saver = CheckpointSaver(context)
         provider = StateProvider(context)
         fetcher = StateFetcher(context, weights)
+
+        # Computing and averaging.
         origin = MicrobatchOrigin(context)
+        self._worker = worker = StageWorker(context, kinds)
         averaging = ReplicaRound(context, provider.forget_last, kinds)
         self._averaging = averaging
+
+        # Leading, following and voting.
+        self._quorum = quorum = Quorum(context)
         self._leader = leader = Leader(context, saver, kinds)
         election = LeaderElection(context, leader, quorum)
         report = SelfReport(context, worker, lambda: averaging.progress)
@@ -139,6 +160,7 @@ class StepProtocol:
         copied_vote = CopiedVote(context, leader, election, quorum, report, is_copy=is_copy)
         copies = [copied_vote] if is_copy or setup.members_return else []
         self._awaited_labs = AwaitedLabs(context)
+
         core = CoreParts(worker, averaging, leader, election, signatures)
         # Every part sees each hook. `ORDER` in dispatcher.py has the pairs whose order matters.
         parts = (
@@ -162,6 +184,7 @@ class StepProtocol:
             acceptor,
             joiner_check,
             AbsentVoters(context),
+            FaultKeeper(context, leader.may_return),
             *(part for extension in extensions for part in extension.parts(core)),
             *([self._awaited_labs] if setup.members_return else []),
             RunStop(context, saver, leader),
@@ -170,7 +193,6 @@ class StepProtocol:
             HoldingRecord(context),
             EmptyStages(context),
             Glitches(context, averaging, report, leader),
-            FaultKeeper(context, leader.may_return),
             SettingChanges(context, leader),
             *pauses,
             *(

@@ -78,6 +78,14 @@ def test_subfolders_hide_no_import_cycle_between_components() -> None:
     assert cycles(graph) == []
 
 
+def test_each_folder_of_the_step_protocol_imports_only_those_before_it() -> None:
+    names = ("consensus", "shared", "pipeline", "averaging", "recovery", "rounds", "member")
+    folders = [f"actors.steps.{name}" for name in names]
+    graph = folder_graph(modules())
+    for place, folder in enumerate(folders):
+        assert {other for other in graph[folder] if other.startswith("actors.steps")} <= set(folders[:place]), folder
+
+
 def test_a_mesh_actor_does_not_import_torch() -> None:
     """Followed through our own packages; imports inside functions do not count."""
     seen: set[str] = set()

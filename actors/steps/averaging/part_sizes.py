@@ -12,12 +12,20 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from typing import Any
+
+import numpy as np
 
 from actors.run_events.checks import PartRefused
-from actors.steps.averaging.messages import PartSize
+from actors.steps.averaging.allreduce import AllReduce
+from actors.steps.averaging.formats import AverageFormat
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
+from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.proof import Work
+from actors.steps.rounds.part_rules import ExactPartRules, Refusal, Replica
+from actors.steps.shared.arrays import Chunk, Float32, sum_of_squares
 from actors.steps.shared.step_state import StepContext
 
 # A part may be as large as all others together: but always this many times the largest, and never more than that.
@@ -321,3 +329,81 @@ class PartSizes:
             for peer, part in self._declared.items()
             if self._is_absurd(part, self._history) and not ZERO * norm <= part.norm <= REFUTED * norm
         ]
+
+
+class CheckedPartRules(ExactPartRules):
+    """The average of an exact round, which a part of unusual size ends."""
+
+    def __init__(self, context: StepContext, replica: Replica, sizes: PartSizes) -> None:
+        super().__init__(context, replica)
+        self._sizes = sizes
+        self._judged_format: AverageFormat | None = None
+        """The format of this round; None if it is not judged, because the step only prepares the codec."""
+
+    def heard(self, peer: str, message: GradientSlice) -> None:
+        """Note the size that its sender declares."""
+        if message.part is not None and message.step_id == self._context.step_id:
+            self._sizes.heard(peer, message.part)
+
+    def all_reduce(
+        self, order: StartAveraging, values: Float32, squares: float, format_: AverageFormat, final: Sequence[Chunk]
+    ) -> AllReduce:
+        """Begin the check of the sizes, too."""
+        context = self._context
+        self._judged_format = None if context.setup.codec_steps.prepares(order.step) else format_
+        if self._judged_format is not None:
+            group, grid = context.mesh.seated(order.groups[context.me.stage], order.weights_of(context.me.stage))
+            work = order.work.get(context.me.peer_id, ())
+            own = PartSize(len(work), math.sqrt(squares), steps_of(work, context.setup.num_microbatches), order.length)
+            total = order.length * context.setup.num_microbatches
+            self._sizes.begin(group, own, order.work, total, on_grid=grid is not None, resumes=bool(final))
+        return super().all_reduce(order, values, squares, format_, final)
+
+    def outgoing(self, message: GradientSlice, values: Chunk, hashed: bytes = b"") -> GradientSlice:
+        """Declare the part's size, if that is checked."""
+        return message if self._judged_format is None else replace(message, part=self._sizes.own)
+
+    def measurement(self, message: GradientSlice, array: Any) -> Callable[[], float] | None:
+        """Rounded slices are decoded for it only under suspicion."""
+        if self._judged_format is None:
+            return None
+        sizes = self._sizes
+        format_ = self._judged_format
+        chunk = message.chunk
+        is_measured = sizes.measures_rounded or not format_.rounds
+        if not (is_measured and 0 <= chunk < format_.count and format_.fits(chunk, array)):
+            return None
+
+        def measure() -> float:
+            with np.errstate(invalid="ignore"):
+                return sum_of_squares(format_.values(chunk, array))
+
+        return measure
+
+    def refusal_of_slice(self, peer: str, message: GradientSlice, array: Any, squares: float | None = None) -> Refusal:
+        """Note the size of a slice and of its sender's part."""
+        if self._judged_format is None:
+            return None
+        sizes = self._sizes
+        are_all_known = sizes.declare(peer, message.part)
+        if squares is None and (measure := self.measurement(message, array)):
+            squares = measure()
+        if squares is not None:
+            sizes.add_slice(peer, message.chunk, squares, is_sum=message.phase is not AllReducePhase.SCATTER)
+            if sizes.overflows(peer):
+                return sizes.refuse_sum(peer)
+        return sizes.refused() if are_all_known else None
+
+    def refusal_so_far(self) -> Refusal:
+        """Whoever has sent too much must not stay in the average by going before the last check."""
+        return None if self._judged_format is None else self._sizes.refused()
+
+    def refusal(self, reduce: AllReduce, order: StartAveraging) -> Refusal:
+        """The average has to fit the declared sizes."""
+        if self._judged_format is None:
+            return None
+        sizes = self._sizes
+        culprits = sizes.refused(reduce.sum_of_squares)
+        if culprits is None:
+            sizes.accept(reduce.digest, reduce.sum_of_squares)
+        return culprits

@@ -108,7 +108,7 @@ class Convictions(Part):
 
 # Convicting a replica for its parts of the average, by the word of several others.
 #
-# A part of an unusual size may be honest, so it is only computed again by others (`averaging/part_sizes.py`). A replica
+# A part of an unusual size may be honest, so it is only computed again by others (`part_sizes.py`). A replica
 # is accused if it sends more than it has declared, or if that repetition refutes its part in several steps in a row.
 #
 # A neighbour could cause such parts with made-up gradients. So a replica whose own part was unusual has all passes of

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
+from actors.steps.averaging.part_sizes import CheckedPartRules
 from actors.steps.checks.convictions import Convictions, PartAccusations
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.records import Records
@@ -31,7 +32,7 @@ def _parts(context: StepContext, core: CoreParts) -> tuple[Part, ...]:
     witness = Witness(context, records, convictions, disputes, accusations, core.worker.kinds)
     context.checks = _Findings(convictions, disputes)
     core.worker.watch = witness
-    core.averaging.sizes = accusations.sizes
+    core.averaging.use_in_exact_rounds(CheckedPartRules(context, core.averaging, accusations.sizes))
     return records, convictions, disputes, accusations, witness, Twin(context, lambda: core.worker.inner_steps)
 
 

@@ -62,7 +62,7 @@ class RoundTrace:
         return np.frombuffer(data, np.uint8).reshape(stages, microbatches)
 
 
-# What a decided step did: the one source for the report, the metrics, `status` and the progress display.
+# The record and its figures.
 
 
 MAX_SLICES = 512
@@ -234,7 +234,7 @@ class LocalSteps:
 
 @dataclass(frozen=True)
 class FaultEntry:
-    """What a contributor has lately cost the run; see `core/fault_record.py`."""
+    """What a contributor has lately cost the run; see `shared/faults.py`."""
 
     peer: str
     name: str

@@ -95,7 +95,7 @@ class Thin:
 class Decision:
     """What was decided in `slot`. It is complete: earlier decisions are not needed to continue from it.
 
-    Voters sign its `head`, which names the roster and the details by their digests; see `thinning.py`.
+    Voters sign its `head`, which names the roster and the details by their digests; see `thinned`.
     """
 
     slot: int
@@ -164,7 +164,7 @@ class Decision:
     """This and the next field are signed, and have no effect; see `actors.migrations.levels`."""
     level_order: LevelOrder | None = field(default=None, metadata=ADDED)
     best: BestStep | None = field(default=None, metadata=ADDED)
-    """The step with the lowest validation loss, with `train.keep_best` or `train.patience`; see `best_rules.py`."""
+    """The step with the lowest validation loss, with `train.keep_best` or `train.patience`; see `best_error`."""
     pardons: tuple[Pardon, ...] = field(default=(), metadata=ADDED)
     """The newest one of each member that the owner has pardoned."""
     changes: tuple[Change, ...] = field(default=(), metadata=ADDED)
@@ -172,7 +172,7 @@ class Decision:
     reserved: tuple[int, ...] = field(default=(), metadata=ADDED)
     """The stages that no contributor gets. With any, the run is open. It stays the same for the whole run."""
     losses: bytes = field(default=b"", metadata=ADDED)
-    """The earlier losses by which a spike is recognised, with `train.max_spike_rollbacks`; see `usual_loss.py`."""
+    """The earlier losses by which a spike is recognised, with `train.max_spike_rollbacks`; see `steering_rules.py`."""
 
     def pardoned_until(self, peer: str) -> int:
         """Return the `step_id` up to which no evidence counts against a participant; -1 without a pardon."""

@@ -192,7 +192,7 @@ class ReadyToCommit(SlotMessage):
     packed: PackedWork | None = None
     """The packed work that takes the place of `counted` in a long round."""
     sketches: tuple[tuple[float, ...], ...] = ()
-    """From a founder in a flowing round: the sketches of the codecs' sums; see `averaging/codec_sketch.py`."""
+    """From a founder in a flowing round: the sketches of the codecs' sums; see `flowing/codec_sums.py`."""
     attention_logit: float = 0.0
     """The largest attention logit that the sender has measured in this step or round; 0 if none."""
     loss_sums: tuple[float, ...] = ()

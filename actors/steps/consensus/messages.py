@@ -113,7 +113,7 @@ class Decided(Message):
     earlier: tuple[ProvenDecision, ...] | None = field(default=None, compare=False)
     """To a participant that asked: the changes of view and the last steps that it has missed, the newest last."""
     abridged: bool = field(default=False, compare=False)
-    """The sender has more earlier decisions than fit. It sends them in pages, if asked: see `catch_up.py`."""
+    """The sender has more earlier decisions than fit. It sends them in pages, if asked: see `answer`."""
     continues: bool = field(default=False, compare=False)
     """This is a page, and the sender knows newer decisions."""
 

@@ -3,7 +3,7 @@
 Each stage has a table with a row for each step and a column for each microbatch, whose cell names the one replica that
 has counted it. The first row is written whole, and each later one as its exceptions to the row before. While speeds and
 members stay, the leader plans the same routes in each step, so there are none. Columns are in the order of the lanes
-(`routing/lanes.py`), where neighbouring cells name neighbouring replicas, so an exception takes about two bits.
+(`large_mesh/lanes.py`), where neighbouring cells name neighbouring replicas, so an exception takes about two bits.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def has_bit(bitmap: bytes, index: int) -> bool:
     return 0 <= index < 8 * len(bitmap) and bool(bitmap[index >> 3] >> (index & 7) & 1)
 
 
-# Who has counted which microbatches of a round, in a form that does not grow with members times microbatches.
+# The packed form.
 
 
 MAX_CELLS = 1 << 22

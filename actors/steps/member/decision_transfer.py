@@ -1,4 +1,7 @@
-"""Decisions travel as small heads. These parts make them whole, and fetch the rosters and details that heads name."""
+"""Decisions travel as small heads. These parts make them whole, and fetch the rosters and details that heads name.
+
+A decision is whole before any other part sees it. So no part acts on one whose members and assignments it lacks.
+"""
 
 from __future__ import annotations
 

@@ -231,8 +231,8 @@ class GoingAway(Departure):
 
 # How a member saves and ends when a scheduler takes its machine, which may leave it only seconds.
 #
-# Interrupted ─> it begins no further pass, and reports no further step as ready         ─> it writes a snapshot of the
-# newest commit ─> it ends
+#     Interrupted ─> it begins no further pass, and reports no further step as ready
+#         ─> it writes a snapshot of the newest commit ─> it ends
 #
 # Unlike `GoingAway`, it gives up the step under way, and asks nobody. To the others it is a member that is slow and
 # then gone. Those who cannot go on without it write a snapshot of the same commit, so no committed step is lost.

@@ -10,11 +10,11 @@ holds the commit. Receipts are opaque here.
 A checkpoint that is being written is finished, and those that are due meanwhile are skipped. One that the run waits
 for, such as its last one, is not: each writer begins its part of that when it has written the earlier one.
 
-Only participants that can use the store get any of this work: see `store_access.py`. One whose store has failed keeps
+Only participants that can use the store get any of this work: see `has_store`. One whose store has failed keeps
 trying its part, but others do not wait for it.
 
-This file begins and ends a checkpoint. `checkpoint_schedule.py` says when one is due, `checkpoint_writers.py` who can
-write it, `part_writing.py` asks the shards for parts, and `known_checkpoints.py` learns which checkpoints exist.
+This file begins and ends a checkpoint. `checkpoint_schedule.py` says when one is due and which ones exist, and
+`checkpoint_parts.py` who writes which part.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Which commits get a checkpoint, and which checkpoints exist.
 
+One that is due while an earlier one is still being written is skipped:
+
     a writer is busy ─> StillSaving (to the leader, before its ReadyToCommit) ─> StillSaving (to all, before the vote)
 
 All writers must skip the same checkpoints, so they follow the leader and not what they see themselves. Only work in

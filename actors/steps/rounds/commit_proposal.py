@@ -186,7 +186,7 @@ def commit_record(
     sources: Sequence[str],
     counted_at: float,
 ) -> CommitRecord:
-    """Return the record of a step. A closing step has no losses. `claims/` has bounded the contributors' figures."""
+    """Return the record of a step. A closing step has no losses. `TrustPolicy` has bounded the members' figures."""
     setup = context.setup
     trains = bool(losses)
     by_name = {context.name(peer): report for peer, report in prepared.items()}

@@ -110,9 +110,6 @@ class RoundKind(ABC):
         return True
 
 
-# Puts the parts of exact rounds together.
-
-
 class ExactRounds(RoundKind):
     """Single steps, and rounds that wait for every microbatch."""
 
@@ -172,9 +169,6 @@ class ExactRounds(RoundKind):
         return self._context.setup.min_timeout_s
 
 
-# The one place that chooses the kind of round.
-
-
 class RoundKinds:
     """Exact rounds, and the kinds that extensions add.
 
@@ -182,7 +176,8 @@ class RoundKinds:
     """
 
     def __init__(self, context: StepContext, added: Sequence[RoundKind] = ()) -> None:
-        self.all: tuple[RoundKind, ...] = (ExactRounds(context), *added)
+        self.exact = ExactRounds(context)
+        self.all: tuple[RoundKind, ...] = (self.exact, *added)
 
     @property
     def current(self) -> RoundKind:

@@ -13,12 +13,11 @@ import numpy as np
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, ChunkTask, SliceOut
 from actors.steps.averaging.formats import RoundedFormat, decoded, format_of_step, without_values
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.evidence import MAX_SIGNED_CHUNKS, SignedSum
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.consensus.planned_route import Attempt
 from actors.steps.rounds.kind import RoundKinds
-from actors.steps.rounds.part_rules import CompletedAverage
+from actors.steps.rounds.part_rules import CompletedAverage, PartRules
 from actors.steps.shared.arrays import (
     MAX_AVERAGES,
     Chunk,
@@ -71,7 +70,7 @@ class ReplicaRound(Part):
     own chunks, and the memory of a link those for a peer's slices.
 
     If the order names an `Attempt`, the round goes on through plans and changes of view, and a later order can keep its
-    first chunks; see `planning/stage_attempts.py`.
+    first chunks; see `StageAttempts`.
 
     It applies nothing. Finished averages are kept by their digest, up to `MAX_AVERAGES`, because a new leader may have
     the voters decide on an earlier one than the newest. `StageState` takes the decided one with `known`.
@@ -87,8 +86,6 @@ class ReplicaRound(Part):
     ) -> None:
         super().__init__(context)
         self._none_behind = none_behind
-        self.sizes: PartSizes | None = None
-        """Checks the norm of each replica's gradient against the others', in a run that checks work."""
         self._kinds = kinds or RoundKinds(context)
         self._all_rules = {kind: kind.part_rules(self) for kind in self._kinds.all}
         self.helpers = tuple(self._all_rules.values())
@@ -123,6 +120,12 @@ class ReplicaRound(Part):
         self._rounds: dict[str, CompletedAverage] = {}
         """Digest -> complete averages of the step, the newest last."""
         self._only_codes: set[str] = set()
+
+    def use_in_exact_rounds(self, rules: PartRules) -> None:
+        """Let an extension's rules take the place of `ExactPartRules`. Call it before the first event."""
+        self._all_rules[self._kinds.exact] = rules
+        self.helpers = tuple(self._all_rules.values())
+        self._rules = self._all_rules[self._kinds.current]
 
     def decided(self, change: DecisionChange) -> None:
         """Stop the round, unless it outlasts that. Averages of the step are kept until the decided one is applied."""

@@ -1,7 +1,7 @@
 """If voters may lie, replicas sign the average that they hold, so that voters of other stages can check a commit.
 
 Otherwise a leader could name an average that does not exist: the replicas of one stage are too few to outvote it.
-Where replicas report different averages, signed sums prove who is wrong; see `schema/signed_sum.py`.
+Where replicas report different averages, signed sums prove who is wrong; see `consensus/evidence.py`.
 """
 
 from __future__ import annotations

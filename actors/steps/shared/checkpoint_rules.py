@@ -1,7 +1,7 @@
 """What decisions say about checkpoints: who can use the store, which manifests count, and which step is the best.
 
-A guest, which has come with a ticket, usually cannot unless the store is sealed, and neither can a site without
-`checkpoint.url`. Each participant says which it is when a link forms; in a large mesh, by `StoreAccess`.
+A guest, which has come with a ticket, usually cannot use the store unless that is sealed, and neither can a site
+without `checkpoint.url`. Each participant says which it is when a link forms; in a large mesh, by `StoreAccess`.
 """
 
 from __future__ import annotations

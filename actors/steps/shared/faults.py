@@ -285,7 +285,7 @@ class FaultRecord:
             )
 
 
-# The suspensions in a commit's record, as the door and people read them.
+# The suspensions in a commit's record, as the admission server and people read them.
 
 
 @dataclass(frozen=True)

@@ -22,16 +22,16 @@ from actors.steps.consensus.planned_route import PlannedRoute
 # decided:
 #
 # 1. Such a member gets to lead. A leader that misses a quorum, a stage or a route pauses, and every heartbeat asks what
-# members hold and whom they reach. If one of them reaches a member that the leader misses, the leader steps down, and
-# the owner of the next ballot leads. All members own ballots in turn. A member that does not hear the leader takes
-# over after ten heartbeats. After the first round of turns, timeouts differ between members, so that those that keep
-# taking over from each other do not do so at the same time forever. 2. Its microbatches pass. The leader excludes no
-# worker of one route, so each stage is served. The other workers that    remain reach all workers of their own stage,
-# with which they average, and one of each neighbouring stage. A repeated    microbatch may then be unable to reach the
-# workers that have counted it, so that others count it, too, and must be    reset. After a few resets the remaining
-# workers therefore reach all workers of the neighbouring stages. 3. Averaging ends. A worker that stalls it twice is
-# excluded from the step, which happens at most once for each worker,    as those that are needed for a route are the
-# only ones to be readmitted.
+#    members hold and whom they reach. If one of them reaches a member that the leader misses, the leader steps down,
+#    and the owner of the next ballot leads. All members own ballots in turn. A member that does not hear the leader
+#    takes over after ten heartbeats. After the first round of turns, timeouts differ between members, so that those
+#    that keep taking over from each other do not do so at the same time forever.
+# 2. Its microbatches pass. The leader excludes no worker of one route, so each stage is served. The other workers that
+#    remain reach all workers of their own stage, with which they average, and one of each neighbouring stage. A
+#    repeated microbatch may then be unable to reach the workers that have counted it, so that others count it, too, and
+#    must be reset. After a few resets the remaining workers therefore reach all workers of the neighbouring stages.
+# 3. Averaging ends. A worker that stalls it twice is excluded from the step, which happens at most once for each
+#    worker, as those that are needed for a route are the only ones to be readmitted.
 #
 # Limit: members that cannot reach the leader replace it every ten heartbeats. What was counted survives that, but an
 # averaging round does not, so the round and the vote have to take less time.

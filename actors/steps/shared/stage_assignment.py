@@ -3,7 +3,7 @@ hold.
 
 Every decision carries, for each peer id, all stages that it was ever assigned to, the newest last. Replicas provide
 state by this log alone; what a participant claims about its past does not count. A key and its group are each limited,
-together with what they have held in earlier runs: see `consensus/holdings.py`.
+together with what they have held in earlier runs.
 """
 
 from __future__ import annotations

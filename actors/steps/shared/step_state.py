@@ -68,7 +68,7 @@ class Offloads:
         then(event.result)
 
 
-# What the parts of the step protocol share at one participant.
+# The context, and the records inside it.
 
 
 T = TypeVar("T")
@@ -159,7 +159,7 @@ class KnownPeers:
     slots: dict[str, int] = field(default_factory=dict, kw_only=True)
     """Reachable peer -> the slot after which it has last asked for decisions."""
     stores: dict[str, bool] = field(default_factory=dict)
-    """Whether a peer can use the checkpoint store, if it has said so; see `store_access.py`."""
+    """Whether a peer can use the checkpoint store, if it has said so; see `has_store`."""
     stopping: frozenset[str] = frozenset()
     """Members that stop the run, once they are enough. A leader then begins no more steps."""
     answered: dict[str, tuple[int, int | None, float]] = field(default_factory=dict)

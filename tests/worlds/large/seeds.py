@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 from actors.steps.large_mesh.messages import Relayed, Spread
+from actors.steps.large_mesh.step_hooks import LargeMesh
 from actors.steps.shared import effects, events
 from orchestrator.testing.network import Quality
 from tests.worlds.aimed import seeds as aimed
@@ -78,7 +79,9 @@ def forwarders(seed: int, **changes: Any) -> Counter[str]:
     )
     while not world.decided:
         world.run(0.5)
-    tree = world.up()[0].core.context.mesh.forwarder.tree
+    mesh = world.up()[0].core.context.mesh
+    assert isinstance(mesh, LargeMesh)
+    tree = mesh.forwarder.tree
     others = [member.peer_id for member in tree.view.members if member.peer_id not in tree.voters]
     highest = next(above[0] for peer in others if (above := tree.above(peer, lambda peer: True)))
     bad.names = {world.nodes[peer].name for peer in (highest, *rng.sample(others, len(others) // 4 - 1))}

@@ -172,7 +172,7 @@ class CodecSumsTransfer(Part):
 #
 # A codec whose two sides learn from different sums decodes wrongly from then on. In a flowing round they differ if one
 # side has dropped what the other has counted, or if a stranger has changed them. So founders compare random
-# projections. Where they differ, the receiving side takes over the sums of the sending one: see `codec_sums.py`.
+# projections. Where they differ, the receiving side takes over the sums of the sending one.
 
 
 PROJECTIONS = 8

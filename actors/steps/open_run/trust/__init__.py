@@ -5,9 +5,9 @@ metrics and page read those, and need no guards of their own. A founder's figure
 
 - `speeds.py`: tokens/s, by the other members of the stage and by the times of microbatches on the leader's clock.
 - `reports.py`: bytes, rates, times, FLOPs, memory and attention logits, by the counted work and the other members.
-- `losses.py`: training losses, by the last stage's own.
+  It also bounds training losses, by the last stage's own.
 - `validations.py`: validation losses, by a second route.
 
-`judge.py` decides which statements about other members count, and enters faults. `reachability.py` applies its rule to
-reports of broken links. `state.py` has what all of them remember.
+`judge.py` decides which statements about other members count, and enters faults. `state.py` has what all of them
+remember.
 """

@@ -1,7 +1,7 @@
 """The one place that decides whether statements about a member count, and that enters faults.
 
 A statement counts if it has a proof, if a founder makes it, or if several people make it who are not suspended. Any
-other statement counts only against its sender. Proofs are checked where they arrive, as in `checks/verdict.py`.
+other statement counts only against its sender. Proofs are checked where they arrive, as in `shared/verdict.py`.
 
 This is what the leader does with the word of one contributor alone:
 

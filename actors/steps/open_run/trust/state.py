@@ -27,7 +27,7 @@ def state_of(context: StepContext) -> OpenRunState:
     return context.trust
 
 
-# What a leader remembers in order to bound claims; see `claims/`. It is not stored, so a successor learns it anew.
+# What a leader remembers in order to bound claims. It is not stored, so a successor learns it anew.
 
 
 MAX_TRIPS = 4096
@@ -102,7 +102,7 @@ class ValidationResult:
 
 @dataclass
 class ClaimMemory:
-    """Only the modules of `claims/` use it."""
+    """What a leader has measured of contributors."""
 
     trips: deque[Trip] = field(default_factory=lambda: deque(maxlen=MAX_TRIPS))
     """Those since the last review."""

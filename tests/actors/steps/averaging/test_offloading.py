@@ -7,10 +7,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from actors.steps.averaging import allreduce, formats
-from actors.steps.averaging.part_sizes import PartSizes
+from actors.steps.averaging import allreduce, formats, part_sizes
+from actors.steps.averaging.part_sizes import CheckedPartRules, PartSizes
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
-from actors.steps.rounds import part_rules
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.shared import arrays
 from actors.steps.shared.arrays import SMALLEST_OFFLOADED, same_squares, sum_of_squares
@@ -33,7 +32,9 @@ class Stage:
         self._length = length
         work = {peer: (place,) for place, peer in enumerate(self.group)}
         for peer, made in self.rounds.items():
-            made.sizes = PartSizes(self.contexts[peer], pytest.fail, pytest.fail) if checked else None
+            if checked:
+                sizes = PartSizes(self.contexts[peer], pytest.fail, pytest.fail)
+                made.use_in_exact_rounds(CheckedPartRules(self.contexts[peer], made, sizes))
             made.begin(replace(StartAveraging(9, 0, 2, STEP, {0: self.group, 1: ("s1a",)}, work), signed=signed))
 
     def average(self, seed=0):
@@ -111,7 +112,7 @@ def test_the_control_thread_reads_no_value_of_a_large_chunk(monkeypatch):
     watch(allreduce, "digest")
     watch(allreduce.AllReduce, "_sum")
     watch(formats, "sum_of_squares")
-    watch(part_rules, "sum_of_squares")
+    watch(part_sizes, "sum_of_squares")
     stage.average()
     assert set(places) == {("digest", True), ("_sum", True), ("sum_of_squares", True)}
 
