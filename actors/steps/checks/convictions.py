@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 
 from actors.run_events.checks import MemberConvicted, MemberPardoned
-from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.messages import Accusation, InputsDisputed, PartAccusation
+from actors.steps.checks.part_sizes import PartSizes
 from actors.steps.consensus.evidence import Evidence, Pardon, PartFinding
 from actors.steps.consensus.membership_messages import GrantPardon
 from actors.steps.member.leader import Leader

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from actors.steps.averaging.part_sizes import CheckedPartRules
 from actors.steps.checks.convictions import Convictions, PartAccusations
 from actors.steps.checks.disputes import Disputes
+from actors.steps.checks.part_sizes import CheckedPartRules
 from actors.steps.checks.records import Records
 from actors.steps.checks.twin import Twin
 from actors.steps.checks.witness import Witness

@@ -7,8 +7,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from actors.steps.averaging import allreduce, formats, part_sizes
-from actors.steps.averaging.part_sizes import CheckedPartRules, PartSizes
+from actors.steps.averaging import allreduce, formats
+from actors.steps.checks import part_sizes
+from actors.steps.checks.part_sizes import CheckedPartRules, PartSizes
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.shared import arrays

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from actors.steps.averaging.messages import PartSize
-from actors.steps.averaging.part_sizes import PartSizes, largest_like
+from actors.steps.checks.part_sizes import PartSizes, largest_like
 from sharding.config import AveragingConfig
 from tests.actors.steps.support.parts import context
 
