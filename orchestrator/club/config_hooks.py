@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
+
+from actors.run_events.settings import SettingNotApplied
 from actors.transport.connections.address import check_reachable, split_optional_port
-from orchestrator.config.extension import ConfigExtension
+from orchestrator.config.extension import ConfigExtension, if_given
 from orchestrator.config.fine_tuning import schedule_defaults, tuning_defaults
 from orchestrator.config.given import Given
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import typed
+
+_OWN_SETTINGS = (
+    *("data.share_mb", "shares.data_weight", "limits.disk_gb", "limits.state_dir", "serve.lan"),
+    "data.mix[].weight",  # a club makes its own mix
+    *("layout.max_model_share", "consensus.check_share"),  # its stages and replicas depend on who comes
+    "telemetry.live_page_port",  # its lobby takes a free port itself
+    *("layout.spares", "checkpoint.trustee_timeout_s"),  # it gives its own reason
+)
 
 
 class ClubSettings(ConfigExtension):
@@ -34,6 +45,18 @@ class ClubSettings(ConfigExtension):
                 check_reachable([split_optional_port(relay)[0]])
             except ValueError as error:
                 raise ConfigError(f"mesh.relays: {error}.") from None
+
+    def own_settings(self, config: RunConfig) -> Collection[str]:
+        """Return those that mean more, or something else, in a club."""
+        return _OWN_SETTINGS if config.mesh.hosted else ()
+
+    def unused_settings(self, config: RunConfig) -> Iterator[SettingNotApplied]:
+        """A club takes the members that come, and waits for them."""
+        if config.mesh.hosted and config.site.trains:
+            yield from if_given(
+                config, "only a run that starts all its participants itself starts spares", "layout.spares"
+            )
+            yield from if_given(config, "a club waits for its trustees without a limit", "checkpoint.trustee_timeout_s")
 
 
 EXTENSION = ClubSettings()

@@ -8,12 +8,24 @@ Every command that reads a config imports each extension's `config_hooks.py`, so
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
+from actors.run_events.settings import SettingNotApplied
 from checkpoint.format.manifest import Manifest
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.settings import config_fields
+from orchestrator.environment.output.shareable import shareable
 from sharding.extensions import Hook
+
+
+def if_given(config: RunConfig, reason: str, *keys: str) -> Iterator[SettingNotApplied]:
+    """Yield a warning with this reason for each of these settings that differs from its default."""
+    for key in keys:
+        value = attrgetter(key)(config)
+        if value != config_fields()[key].default:
+            yield SettingNotApplied.of(key, shareable(value), reason)
 
 
 class ConfigExtension:
@@ -33,6 +45,14 @@ class ConfigExtension:
 
     def check(self, config: RunConfig) -> None:
         """Raise ConfigError for settings that cannot work together. It may read neither files nor the network."""
+
+    def own_settings(self, config: RunConfig) -> Collection[str]:
+        """Return the settings that it uses or decides in this run, so that the core's warnings about them are wrong."""
+        return ()
+
+    def unused_settings(self, config: RunConfig) -> Iterable[SettingNotApplied]:
+        """Return each given setting that has no effect by its own rules."""
+        return ()
 
     def check_places(self, config: RunConfig) -> None:
         """Raise ConfigError if a run would write to a place that does not outlast it."""

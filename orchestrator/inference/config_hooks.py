@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
-from orchestrator.config.extension import ConfigExtension
+from collections.abc import Iterator, Mapping
+
+from actors.run_events.settings import SettingNotApplied
+from orchestrator.config.extension import ConfigExtension, if_given
 from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.settings import user_settings
+from orchestrator.environment.output.shareable import shareable
+
+KEPT_FOR_SERVING = ("serve.chat_tokens", "serve.draft_model")
+"""A training run's config has these for the time when its model is served."""
+OF_TRAINING = (
+    *("optimizer.", "averaging.", "data.source", "data.mix", "layout.holders"),
+    *("train.steps", "train.epochs", "train.on_stage_lost"),
+)
 
 
 class ServingSettings(ConfigExtension):
@@ -26,6 +38,32 @@ class ServingSettings(ConfigExtension):
                     f"{key}.data_parallel={local.data_parallel} has no use without training. Use "
                     f"{key}.tensor_parallel, or more replicas."
                 )
+
+    def unused_settings(self, config: RunConfig) -> Iterator[SettingNotApplied]:
+        """A club serves its model after the training, so there the section `serve` always has a use."""
+        serve = config.serve
+        if not (serve.answers or config.mesh.hosted):
+            told_apart = (*KEPT_FOR_SERVING, "serve.lan")
+            keys = [key for key in user_settings() if key.startswith("serve.") and key not in told_apart]
+            yield from if_given(config, "this run answers no requests without serve.while_training=true", *keys)
+            return
+        window = config.model.sliding_window
+        if 0 < window < serve.max_context:
+            reason = "the model attends only to this many tokens"
+            yield SettingNotApplied.of("serve.max_context", serve.max_context, reason, window)
+        if not serve.max_drafts and serve.draft_model != "auto":
+            yield from if_given(config, "serve.max_drafts=0 makes no drafts", "serve.draft_model")
+        if not (serve.only or config.mesh.hosted):
+            yield from if_given(config, "a shard that also trains has local.threads", "serve.threads")
+
+
+def unused_in_serving(arguments: Mapping[str, object]) -> Iterator[SettingNotApplied]:
+    """Yield the arguments of `tessera serve` that are about training. Its config files may be the training's."""
+    for key, value in arguments.items():
+        if key.startswith("codec."):
+            yield SettingNotApplied.of(key, value, "serve.codec says how the activations of answers travel")
+        elif key.startswith(OF_TRAINING):
+            yield SettingNotApplied.of(key, shareable(value), "`tessera serve` does not train")
 
 
 EXTENSION = ServingSettings()

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from actors.participant.storage.state_dir import owner_folder
+from actors.run_events.settings import SettingNotApplied
 from actors.steps.shared.setup import StepSections
 from actors.transport.connections.address import split_address
 from checkpoint.format.manifest import Manifest
-from orchestrator.config.extension import ConfigExtension
+from orchestrator.config.extension import ConfigExtension, if_given
 from orchestrator.config.job_files import ONLY_A_COPY, check_outside_job
 from orchestrator.config.paths import absolute_folder, absolute_url
 from orchestrator.config.public import PublicConfig
@@ -17,6 +18,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.addresses import is_off_this_machine
 from sharding.train_config import LostStagePolicy
 
+_OF_THE_PAGE = ("url", "title", "description", "lab", "contact", "data", "license", "reward")
 _HOLDERS = 2
 """With two, every open stage outlives its contributors and one founder's machine, and a dispute has a judge."""
 
@@ -79,6 +81,21 @@ class OpenRunSettings(ConfigExtension):
         if file := _list_file(public.accounts):
             public = replace(public, accounts=f"list:{absolute_folder(file, 'public.accounts')}")
         return replace(config, public=public)
+
+    def own_settings(self, config: RunConfig) -> Collection[str]:
+        """An open run has holders, gets trustees by itself, and grows in its own way."""
+        if not config.layout.reserved_stages:
+            return ()
+        of_the_run = ["layout.holders", "layout.max_replicas", "checkpoint.trustee_timeout_s"]
+        return [*of_the_run, "limits.cards"] if config.mesh.has_ticket else of_the_run
+
+    def unused_settings(self, config: RunConfig) -> Iterator[SettingNotApplied]:
+        """Yield the texts of a page that is not written, and a limit of replicas."""
+        if not (config.layout.reserved_stages and config.site.trains):
+            return
+        if not config.public.page:
+            yield from if_given(config, "there is no public.page", *(f"public.{name}" for name in _OF_THE_PAGE))
+        yield from if_given(config, "this run grows by those who join it", "layout.max_replicas")
 
 
 def _check_reserved_stages(config: RunConfig) -> None:

@@ -68,8 +68,8 @@ def declare(commands: Commands) -> None:
 
 def _serve(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.config.sources import from_arguments
+    from orchestrator.inference.config_hooks import unused_in_serving
     from orchestrator.inference.serving.served_config import served_config
-    from orchestrator.run.preparation.unused_settings import unused_in_serving
     from tessera import runs
     from tessera.dry_run import check_run, print_settings
     from tessera.own_parts import prepared

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Mapping
-from operator import attrgetter
+from collections.abc import Iterator
 
 from actors.run_events.settings import SettingNotApplied
+from orchestrator.config.extension import CONFIG_EXTENSIONS, if_given
 from orchestrator.config.local_checks import variants
 from orchestrator.config.rotary import FROM_A_LENGTH
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.settings import config_fields, user_settings
 from orchestrator.data.config import STANDARD_LIBRARY
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.run.participants.run_settings import is_decided
@@ -24,21 +23,22 @@ from sharding.parts import is_custom
 from sharding.plan.optimizer_traits import traits
 
 Notes = Iterator[SettingNotApplied]
-KEPT_FOR_SERVING = ("serve.chat_tokens", "serve.draft_model")
-"""A training run's config has these for the time when its model is served."""
-OF_TRAINING = (
-    *("optimizer.", "averaging.", "data.source", "data.mix", "layout.holders"),
-    *("train.steps", "train.epochs", "train.on_stage_lost"),
-)
-OF_THE_PAGE = ("url", "title", "description", "lab", "contact", "data", "license", "reward")
 
 
 def unused_settings(config: RunConfig) -> Notes:
     """Yield each given setting that has no effect, or only that of another value."""
+    extensions = CONFIG_EXTENSIONS.all()
+    taken_over = {key for extension in extensions for key in extension.own_settings(config)}
+    yield from (note for note in _unused_in_core(config) if note.setting not in taken_over)
+    for extension in extensions:
+        yield from extension.unused_settings(config)
+
+
+def _unused_in_core(config: RunConfig) -> Notes:
     if config.site.trains:  # `tessera serve` takes the config of the training as it is
         for section in (_model, _optimizer, _train, _data, _layout, _codec, _averaging, _checkpoint, _local):
             yield from section(config)
-    for section in (_mesh, _telemetry, _serve):
+    for section in (_mesh, _telemetry):
         yield from section(config)
 
 
@@ -51,64 +51,48 @@ def unused_by_command(command: str, config: RunConfig, *, starts_cluster: bool) 
     """Yield each given setting that a command has no use for. `starts_cluster`: it starts Ray itself."""
     if command == "reference":
         reason = "`tessera reference` trains in one process, without participants"
-        yield from _unused(
+        yield from if_given(
             config, reason, "faults", "churn", "consensus.liars", "checkpoint.url", "telemetry.profile_steps"
         )
     elif not starts_cluster:
         reason = "the run uses a Ray cluster that is there already"
-        yield from _unused(config, reason, "ray.dashboard", "ray.object_store_mb")
-
-
-def unused_in_serving(arguments: Mapping[str, object]) -> Notes:
-    """Yield the arguments of `tessera serve` that are about training. Its config files may be the training's."""
-    for key, value in arguments.items():
-        if key.startswith("codec."):
-            yield SettingNotApplied.of(key, value, "serve.codec says how the activations of answers travel")
-        elif key.startswith(OF_TRAINING):
-            yield SettingNotApplied.of(key, shareable(value), "`tessera serve` does not train")
-
-
-def _unused(config: RunConfig, reason: str, *keys: str) -> Notes:
-    for key in keys:
-        value = attrgetter(key)(config)
-        if value != config_fields()[key].default:
-            yield SettingNotApplied.of(key, shareable(value), reason)
+        yield from if_given(config, reason, "ray.dashboard", "ray.object_store_mb")
 
 
 def _model(config: RunConfig) -> Notes:
     model = config.model
     if not model.lora_rank:
         reason = "model.lora_rank=0 trains all weights, and no adapters"
-        yield from _unused(config, reason, "model.lora_alpha")
+        yield from if_given(config, reason, "model.lora_alpha")
         if not (model.generic and model.lora_targets == [ALL_LINEAR]):  # that is the default of some architectures
-            yield from _unused(config, reason, "model.lora_targets")
+            yield from if_given(config, reason, "model.lora_targets")
     if model.is_pretrained:  # its config.json has given these
         return
     reason = f"model.rope_scaling is {model.rope_scaling}"
     if model.rope_scaling == "none":
-        yield from _unused(config, reason, "model.rope_factor")
+        yield from if_given(config, reason, "model.rope_factor")
     if model.rope_scaling not in FROM_A_LENGTH:
-        yield from _unused(config, reason, "model.rope_original_positions")
+        yield from if_given(config, reason, "model.rope_original_positions")
     if model.rope_scaling != "llama3":
-        yield from _unused(config, reason, "model.rope_low_freq_factor", "model.rope_high_freq_factor")
+        yield from if_given(config, reason, "model.rope_low_freq_factor", "model.rope_high_freq_factor")
 
 
 def _optimizer(config: RunConfig) -> Notes:
     optimizer = config.optimizer
     if optimizer.schedule == "constant":
-        yield from _unused(config, "optimizer.schedule=constant never decays", "optimizer.min_lr_ratio")
+        yield from if_given(config, "optimizer.schedule=constant never decays", "optimizer.min_lr_ratio")
     if is_custom("optimizer", optimizer.name):  # only a trial shows what it uses
         return
     found = traits(optimizer)
     reason = f"optimizer.name={optimizer.name} does not use it"
     if found.is_adaptive:
-        yield from _unused(config, reason, "optimizer.momentum")
+        yield from if_given(config, reason, "optimizer.momentum")
     else:
-        yield from _unused(config, reason, "optimizer.beta1", "optimizer.beta2", "optimizer.eps")
+        yield from if_given(config, reason, "optimizer.beta1", "optimizer.beta2", "optimizer.eps")
     if not found.orthogonalizes:
-        yield from _unused(config, reason, "optimizer.muon_momentum")
+        yield from if_given(config, reason, "optimizer.muon_momentum")
     if config.model.lora_rank and not config.model.trained_tokens:
-        yield from _unused(config, "LoRA does not train the embedding", "optimizer.embedding_lr_ratio")
+        yield from if_given(config, "LoRA does not train the embedding", "optimizer.embedding_lr_ratio")
 
 
 def _codec(config: RunConfig) -> Notes:
@@ -121,30 +105,30 @@ def _codec(config: RunConfig) -> Notes:
     methods = [codec_method(one.name) for one in boundaries]
     reason = f"codec.name={codec.name} does not use it"
     if not any(method.has_code_types for method in methods):
-        yield from _unused(config, reason, "codec.forward", "codec.backward", "codec.block_size")
+        yield from if_given(config, reason, "codec.forward", "codec.backward", "codec.block_size")
     if not any(method.sends_all_values for method in methods):
-        yield from _unused(config, reason, "codec.dtype")
+        yield from if_given(config, reason, "codec.dtype")
     ratios = [one.ratio for one, method in zip(boundaries, methods, strict=True) if method.has_ratio]
     has_own_ratio = not (model.is_pretrained and codec.ratio == UNCALIBRATED_RATIO)  # that is a fine-tuning's default
     if has_own_ratio and (not ratios or codec.even_bits):
-        yield from _unused(config, "codec.bits takes its place" if ratios else reason, "codec.ratio")
+        yield from if_given(config, "codec.bits takes its place" if ratios else reason, "codec.ratio")
     if not ratios:
         keys = ("codec.bits", "codec.rotate", "codec.predicted_ids", "codec.calibration_tokens")
-        yield from _unused(config, reason, *keys)
+        yield from if_given(config, reason, *keys)
         return
     if not model.is_pretrained or codec.even_bits or max(ratios) <= UNCALIBRATED_RATIO:
-        yield from _unused(config, "this run calibrates nothing", "codec.calibration_tokens")
+        yield from if_given(config, "this run calibrates nothing", "codec.calibration_tokens")
     sends_all_channels = sent_channels(model.boundary_width, min(ratios)) == model.boundary_width
     if model.is_pretrained or not sends_all_channels:
-        yield from _unused(config, "it needs a new model and a ratio up to 6", "codec.rotate", "codec.predicted_ids")
+        yield from if_given(config, "it needs a new model and a ratio up to 6", "codec.rotate", "codec.predicted_ids")
 
 
 def _train(config: RunConfig) -> Notes:
     train = config.train
     if not train.has_pairs:
-        yield from _unused(config, "it needs train.objective=dpo", "train.dpo_beta", "train.pairs")
+        yield from if_given(config, "it needs train.objective=dpo", "train.dpo_beta", "train.pairs")
     if not (train.validate_every or train.teaches or train.has_pairs or config.codec_steps.calibrating):
-        yield from _unused(config, "train.validate_every=0 never validates", "train.validation_microbatches")
+        yield from if_given(config, "train.validate_every=0 never validates", "train.validation_microbatches")
     recomputes = all(local.recomputes for local in variants(config.local).values())
     if recomputes and train.schedule == "zero-bubble":
         reason = "no weight gradient can wait unless local.activation_checkpointing=false"
@@ -154,45 +138,38 @@ def _train(config: RunConfig) -> Notes:
 def _data(config: RunConfig) -> Notes:
     data = config.data
     if data.tokenizer != "bpe":
-        yield from _unused(config, "only data.tokenizer=bpe trains a vocabulary", "data.vocab_size")
+        yield from if_given(config, "only data.tokenizer=bpe trains a vocabulary", "data.vocab_size")
     if data.tokenizer in ("bytes", "bpe") and not config.model.is_pretrained:
-        yield from _unused(config, f"data.tokenizer={data.tokenizer} is not from the Hub", "data.tokenizer_revision")
+        yield from if_given(config, f"data.tokenizer={data.tokenizer} is not from the Hub", "data.tokenizer_revision")
     if data.source == STANDARD_LIBRARY and not (data.mix or data.validation or data.ordinary or data.replay):
         reason = f"data.source={STANDARD_LIBRARY} reads none of your files"
-        yield from _unused(config, reason, "data.field", "data.encoding", "data.format", "data.id_type")
+        yield from if_given(config, reason, "data.field", "data.encoding", "data.format", "data.id_type")
     if config.train.teaches:
-        yield from _unused(config, "train.objective=teach learns all rows", "data.holdout")
+        yield from if_given(config, "train.objective=teach learns all rows", "data.holdout")
         weights = [entry.weight for entry in data.mix]
-        if len(set(weights)) > 1 and not config.mesh.hosted:  # a club makes its own mix
+        if len(set(weights)) > 1:
             yield SettingNotApplied.of("data.mix[].weight", weights, "train.objective=teach learns all rows alike")
     elif data.validation:
-        yield from _unused(config, "data.validation is set, so nothing is held out", "data.holdout")
-    if not config.mesh.hosted:
-        yield from _unused(config, "it is for clubs", "data.share_mb", "shares.data_weight")
+        yield from if_given(config, "data.validation is set, so nothing is held out", "data.holdout")
+    yield from if_given(config, "it is for clubs", "data.share_mb", "shares.data_weight")
 
 
 def _layout(config: RunConfig) -> Notes:
     layout = config.layout
-    if not layout.reserved_stages:
-        yield from _unused(config, "only a run with layout.reserved_stages has holders", "layout.holders")
-    elif not config.public.page:
-        yield from _unused(config, "there is no public.page", *(f"public.{name}" for name in OF_THE_PAGE))
-    if config.mesh.hosted or not config.site.starts_all:
-        yield from _unused(config, "only a run that starts all its participants itself starts spares", "layout.spares")
-    if not config.site.starts_all or layout.reserved_stages:
-        yield from _unused(config, "this run grows by those who join it", "layout.max_replicas")
+    yield from if_given(config, "only a run with layout.reserved_stages has holders", "layout.holders")
+    if not config.site.starts_all:
+        yield from if_given(config, "only a run that starts all its participants itself starts spares", "layout.spares")
+        yield from if_given(config, "this run grows by those who join it", "layout.max_replicas")
     elif config.faults or config.churn:
-        yield from _unused(config, "only `faults` and `churn` decide who is in this run", "layout.max_replicas")
+        yield from if_given(config, "only `faults` and `churn` decide who is in this run", "layout.max_replicas")
     elif layout.max_replicas > (most := max(layout.replicas, config.train.num_microbatches)):
         reason = f"a step has only {config.train.num_microbatches} microbatches to share"
         yield SettingNotApplied.of("layout.max_replicas", layout.max_replicas, reason, most)
-    if config.mesh.hosted:  # its stages and replicas depend on who comes
-        return
     if layout.stages == 1 and layout.max_model_share < 1:
         reason = "with layout.stages=1 each participant holds the whole model"
-        yield from _unused(config, reason, "layout.max_model_share")
+        yield from if_given(config, reason, "layout.max_model_share")
     if layout.stages == 1 and config.consensus.check_share:  # 0 also ends the checks of the average's parts
-        yield from _unused(config, "only a neighbouring stage can have a pass checked", "consensus.check_share")
+        yield from if_given(config, "only a neighbouring stage can have a pass checked", "consensus.check_share")
 
 
 def _averaging(config: RunConfig) -> Notes:
@@ -200,22 +177,18 @@ def _averaging(config: RunConfig) -> Notes:
     if not averaging.has_local_steps:
         names = ("outer_optimizer", "outer_lr", "outer_momentum", "growth")
         reason = "averaging.interval=1 takes no local steps"
-        yield from _unused(config, reason, *(f"averaging.{name}" for name in names))
+        yield from if_given(config, reason, *(f"averaging.{name}" for name in names))
 
 
 def _checkpoint(config: RunConfig) -> Notes:
     store = config.checkpoint
-    is_club = config.mesh.hosted
     if not store.keep_every_n:
-        yield from _unused(config, "it is for those that checkpoint.keep_every_n keeps", "checkpoint.keep_hours")
+        yield from if_given(config, "it is for those that checkpoint.keep_every_n keeps", "checkpoint.keep_hours")
     elif (every := math.lcm(store.keep_every_n, store.interval)) not in (store.keep_every_n, store.interval):
         reason = f"only multiples of checkpoint.interval={store.interval} are written"
         yield SettingNotApplied.of("checkpoint.keep_every_n", store.keep_every_n, reason, every)
-    if is_club:
-        yield from _unused(config, "a club waits for its trustees without a limit", "checkpoint.trustee_timeout_s")
-        return
-    if not (store.is_sealed or store.resume or config.layout.reserved_stages) and config.site.starts_all:
-        yield from _unused(config, "there are no checkpoint.trustees", "checkpoint.trustee_timeout_s")
+    if not (store.is_sealed or store.resume) and config.site.starts_all:
+        yield from if_given(config, "there are no checkpoint.trustees", "checkpoint.trustee_timeout_s")
 
 
 def _local(config: RunConfig) -> Notes:
@@ -240,41 +213,22 @@ def _local(config: RunConfig) -> Notes:
 def _mesh(config: RunConfig) -> Notes:
     mesh = config.mesh
     if mesh.preemption_notice == "none":
-        yield from _unused(config, "mesh.preemption_notice names no cloud", "mesh.preemption_url")
+        yield from if_given(config, "mesh.preemption_notice names no cloud", "mesh.preemption_url")
     if not mesh.relay_mbps and mesh.relay_gb_per_day:
-        yield from _unused(config, "mesh.relay_mbps=0 relays nothing", "mesh.relay_gb_per_day")
+        yield from if_given(config, "mesh.relay_mbps=0 relays nothing", "mesh.relay_gb_per_day")
     if config.site.manages:
-        yield from _unused(config, "it is for `tessera join`", "mesh.stage")
+        yield from if_given(config, "it is for `tessera join`", "mesh.stage")
     if not config.site.returns:
-        yield from _unused(config, "it is for `tessera join` and `tessera host`", "mesh.map_port")
-    if not mesh.hosted:
-        yield from _unused(config, "it is for the members of a club", "limits.disk_gb", "limits.state_dir", "serve.lan")
-    if not (mesh.has_ticket and config.layout.reserved_stages):
-        yield from _unused(config, "it is for the contributors of an open run", "limits.cards")
+        yield from if_given(config, "it is for `tessera join` and `tessera host`", "mesh.map_port")
+    yield from if_given(config, "it is for the members of a club", "limits.disk_gb", "limits.state_dir", "serve.lan")
+    yield from if_given(config, "it is for the contributors of an open run", "limits.cards")
 
 
 def _telemetry(config: RunConfig) -> Notes:
     telemetry = config.telemetry
-    if not (telemetry.live_page or config.mesh.hosted):  # a club's lobby takes a free port itself
-        yield from _unused(config, "telemetry.live_page is off", "telemetry.live_page_port")
+    if not telemetry.live_page:
+        yield from if_given(config, "telemetry.live_page is off", "telemetry.live_page_port")
     if telemetry.wandb == "disabled" and telemetry.wandb_project != os.environ.get("WANDB_PROJECT"):
-        yield from _unused(config, "telemetry.wandb is disabled", "telemetry.wandb_project")
+        yield from if_given(config, "telemetry.wandb is disabled", "telemetry.wandb_project")
     if not telemetry.eval_tasks:
-        yield from _unused(config, "there are no telemetry.eval_tasks", "telemetry.eval_every", "telemetry.eval_limit")
-
-
-def _serve(config: RunConfig) -> Notes:
-    serve = config.serve
-    if not (serve.answers or config.mesh.hosted):
-        told_apart = (*KEPT_FOR_SERVING, "serve.lan")
-        keys = [key for key in user_settings() if key.startswith("serve.") and key not in told_apart]
-        yield from _unused(config, "this run answers no requests without serve.while_training=true", *keys)
-        return
-    window = config.model.sliding_window
-    if 0 < window < serve.max_context:
-        reason = "the model attends only to this many tokens"
-        yield SettingNotApplied.of("serve.max_context", serve.max_context, reason, window)
-    if not serve.max_drafts and serve.draft_model != "auto":
-        yield from _unused(config, "serve.max_drafts=0 makes no drafts", "serve.draft_model")
-    if not (serve.only or config.mesh.hosted):
-        yield from _unused(config, "a shard that also trains has local.threads", "serve.threads")
+        yield from if_given(config, "there are no telemetry.eval_tasks", "telemetry.eval_every", "telemetry.eval_limit")
