@@ -52,13 +52,20 @@ def club_specs(homes):
     return specs
 
 
-def trained_on(specs, stopped_after, steps=3):
-    """Continue a run. Return the decisions that commit the next steps."""
+def trained_on(specs, stopped_after, steps=3, undecided_level=0):
+    """Continue a run, and return the decisions that commit the next steps.
+
+    With an `undecided_level`, the last stored step was only accepted, in a proposal of that level.
+    """
     with StoredWorld(specs) as world:
         world.until(lambda: world.newest is not None and world.newest.step >= stopped_after + steps, 600)
         assert not world.errors
         assert "ProposalRefused" not in world.event_names()
+        assert "ProposalAdopted" in world.event_names() or not undecided_level
     stored = world.decisions[min(world.decisions)]
+    if undecided_level:
+        adopted = world.decisions[stored.slot + 1]
+        assert (adopted.step, adopted.level) == (stopped_after, undecided_level)
     assert world.newest.rollbacks == stored.rollbacks
     commits = [decision for decision in world.decisions.values() if decision.record and decision.step > stopped_after]
     assert commits[0].record.step == stopped_after
@@ -75,7 +82,7 @@ def test_labs_of_level_16_train_on_from_such_snapshots_with_the_losses_of_their_
     for home in labs.unpack_labs(labs.TRAINING, tmp_path).values():
         labs.log_in(home, monkeypatch)
         specs.append(labs.job_spec(home))
-    losses = [commit.record.loss for commit in trained_on(specs, labs.STOPPED_AFTER)]
+    losses = [commit.record.loss for commit in trained_on(specs, labs.STOPPED_AFTER, undecided_level=16)]
     assert losses == pytest.approx(labs.LOSSES[labs.STOPPED_AFTER :][: len(losses)], abs=1e-5)
 
 
@@ -89,7 +96,7 @@ def test_an_open_run_of_level_14_decides_the_round_that_was_only_accepted_and_fl
     archive = FOLDER / "db24329c" / "open-run.tar.xz"
     subprocess.run(["tar", "--no-same-owner", "-xJf", archive, "-C", tmp_path], check=True)
     labs.log_in(tmp_path / "lab", monkeypatch)
-    commits = trained_on(founders(), 36)
+    commits = trained_on(founders(), 36, undecided_level=14)
     assert all(commit.record.flows for commit in commits)
 
 

@@ -59,7 +59,7 @@ class ServingSetup:
 
     @property
     def offered_context(self) -> int:
-        """The tokens that an entry accepts. Hops accept `max_context`, which entries of earlier releases ask for."""
+        """The tokens that an entry accepts."""
         return min(self.max_context, self.switch_length or self.max_context)
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from actors.migrations.levels import LevelOrder
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import Heartbeat, ReportUpdate, ResendOrder
 from actors.steps.consensus.membership_messages import LeaveRequest, StateAttestation
@@ -141,6 +142,24 @@ def test_a_lower_ballot_is_rejected_with_the_promised_one() -> None:
     desk.hear("c", Prepare(6, 2, 2))
     assert sent(desk.hear("a", Accept(6, 0, proposal())), BallotRejected) == [("a", BallotRejected(6, 2))]
     assert sent(desk.hear("a", Prepare(6, 0, 2)), BallotRejected) == [("a", BallotRejected(6, 2))]
+
+
+@pytest.mark.parametrize(
+    ("level", "order", "passes"),
+    [
+        (10, None, True),
+        (16, None, True),
+        (16, LevelOrder(16, signature=bytes(64)), True),
+        (18, None, False),
+        (16, LevelOrder(15), False),
+        (16, LevelOrder(16, signature=bytes(1 << 16)), False),
+    ],
+)
+def test_a_proposal_from_before_an_upgrade_passes_with_any_level_that_a_release_has_had(
+    level: int, order: LevelOrder | None, passes: bool
+) -> None:
+    effects = desk_of().hear("a", Accept(6, 0, proposal(level=level, level_order=order)))
+    assert bool(sent(effects, Accepted)) == passes
 
 
 # Orders, and others
