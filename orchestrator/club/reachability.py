@@ -10,12 +10,12 @@ from actors.transport.security.identity import Identity
 from actors.transport.wire.errors import IdentityError
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.remembered import remembered_proxy
+from orchestrator.club.network.relay_check import relay_finding
 from orchestrator.club.succession import known_addresses
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.doctor.finding import Finding, Level
 from orchestrator.run.doctor.greeting import Greeter, greet_all
 from orchestrator.run.doctor.path import check_speed, measure_speed
-from orchestrator.run.doctor.relay import relay_finding
 
 
 def check_clubs(config: RunConfig) -> Iterator[Finding]:

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.environment.installation.import_path import PACKAGES
-from orchestrator.environment.installation.own_wheel import own_wheel
+from orchestrator.open_run.public_page.own_wheel import own_wheel
 from tests.docs.pages import blocks
 from tests.system.conftest import ROOT, SMALL
 
@@ -67,7 +67,7 @@ def test_an_installed_wheel_trains_in_a_folder_that_has_a_package_called_actors(
     tessera = install_wheel(tmp_path) / "tessera"
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         assert not [name for name in wheel.namelist() if "bench" in name or "testbed" in name]
-    digest = run(tessera.with_name("python"), "-m", "orchestrator.environment.installation.own_wheel", cwd=tmp_path)
+    digest = run(tessera.with_name("python"), "-m", "orchestrator.open_run.public_page.own_wheel", cwd=tmp_path)
     assert digest.strip() == own_wheel().source_digest, "an installed release would count as changed"
     folder = tmp_path / "my project"
     (folder / "actors").mkdir(parents=True)

@@ -13,10 +13,10 @@ from aiohttp import web
 from actors.inference.accounting.key_list import PREFIX
 from actors.transport.connections.address import is_loopback
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.environment.output.own_requests import is_own_request
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.guard import PROXY_HEADERS, bearer
 from orchestrator.inference.gateway.keys import KeyFile, key_hash
+from orchestrator.inference.gateway.own_requests import is_own_request
 
 HOME_KEY = "home"
 """The name of the key in the QR code."""

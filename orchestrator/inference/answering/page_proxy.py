@@ -10,8 +10,8 @@ from http.server import BaseHTTPRequestHandler
 
 from actors.inference.accounting.key_list import PREFIX
 from orchestrator.environment.output.own_account import is_own_account
-from orchestrator.environment.output.own_requests import is_own_request
 from orchestrator.inference.answering import talk_box
+from orchestrator.inference.gateway.own_requests import is_own_request
 from orchestrator.telemetry.page.markup import Markup
 
 PATHS = ("/v1/models", "/v1/completions", "/v1/chat/completions")

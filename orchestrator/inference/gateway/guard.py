@@ -11,9 +11,9 @@ from typing import Protocol
 
 from actors.inference.accounting.key_list import PREFIX
 from orchestrator.environment.output.own_account import is_own_transport
-from orchestrator.environment.output.own_requests import is_own_request
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.keys import key_hash
+from orchestrator.inference.gateway.own_requests import is_own_request
 
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
 OTHER_ACCOUNT = "Other accounts of this machine need an API key. The run's owner makes one: `tessera keys new guest`."

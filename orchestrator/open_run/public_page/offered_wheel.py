@@ -9,9 +9,9 @@ from rich.console import Console
 
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.environment.installation.own_wheel import Wheel, own_wheel
-from orchestrator.environment.installation.release_digest import RELEASE_DIGEST
 from orchestrator.environment.output.standard_streams import can_ask
+from orchestrator.open_run.public_page.own_wheel import Wheel, own_wheel
+from orchestrator.open_run.public_page.release_digest import RELEASE_DIGEST
 
 NO_INSTALL = "none"
 """The value of `public.install` with which the page has no line that installs Tessera."""

@@ -18,13 +18,13 @@ from actors.steps.shared.faults import suspensions_in
 from actors.transport.security.identity import Owner, authority_id
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.install_line import install_command
-from orchestrator.environment.installation.own_wheel import Wheel
 from orchestrator.environment.output.evaluations import Figure
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.open_run.public_page.costs import joining_costs
 from orchestrator.open_run.public_page.curves import MAX_FIGURES
 from orchestrator.open_run.public_page.folder import PageFolder, file_url, readers_url
 from orchestrator.open_run.public_page.offered_wheel import NO_INSTALL, OWN_CODE, offered_wheel
+from orchestrator.open_run.public_page.own_wheel import Wheel
 from orchestrator.open_run.public_page.run_state import RunState, bottleneck_of, problems_of
 from orchestrator.open_run.public_page.summary import About, Joining, Stage, Summary
 from orchestrator.open_run.public_page.writer import PageWriter

@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from actors.transport.connections.proxy import means_no_proxy, use_proxy
+from orchestrator.club.network.relay_check import relay_finding
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.device_proof import check_own_devices
 from orchestrator.run.doctor.finding import Finding, Level
@@ -33,7 +34,6 @@ from orchestrator.run.doctor.machine import (
 )
 from orchestrator.run.doctor.path import check_path, check_speed, measure_speed, observe
 from orchestrator.run.doctor.reachability import check_participant, invited_greeter, other_addresses, reachable
-from orchestrator.run.doctor.relay import relay_finding
 
 COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold red"}
 

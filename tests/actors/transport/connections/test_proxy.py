@@ -19,12 +19,12 @@ from actors.transport.tunnel import speed
 from actors.transport.tunnel.server import TunnelServer
 from actors.transport.wire.schema import Lane
 from orchestrator.cli.main import main
+from orchestrator.club.network.relay_check import relay_finding
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.doctor.finding import Level
 from orchestrator.run.doctor.machine import check_proxy
 from orchestrator.run.doctor.reachability import check_participant
-from orchestrator.run.doctor.relay import relay_finding
 from tests.actors.transport import helpers
 from tests.actors.transport.helpers import chat, close, start
 from tests.ports import free_ports

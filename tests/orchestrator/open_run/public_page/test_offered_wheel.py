@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
-from orchestrator.environment.installation import own_wheel
 from orchestrator.environment.installation.import_path import PACKAGES, ROOT
 from orchestrator.open_run.admission.preflight import page_warnings
 from orchestrator.open_run.public_page import offered_wheel as offer
+from orchestrator.open_run.public_page import own_wheel
 from orchestrator.open_run.public_page.publisher import PagePublisher
 
 PAPER = "sharding/codecs/our_paper.py"
@@ -33,7 +33,7 @@ def release(tmp_path, monkeypatch):
     monkeypatch.setattr(own_wheel, "ROOT", root)
     monkeypatch.setattr(own_wheel, "_run_configs", lambda is_clone: [])
     monkeypatch.setattr(offer, "RELEASE_DIGEST", own_wheel.own_wheel().source_digest)
-    write(root / "orchestrator/environment/installation/release_digest.py", "the digest")
+    write(root / "orchestrator/open_run/public_page/release_digest.py", "the digest")
     return root
 
 

@@ -34,7 +34,7 @@ DISTRIBUTION = "tessera-train"
 WHEEL_NAME = f"tessera_train-{VERSION}-py3-none-any.whl"
 PATTERNS = ("*.py", "py.typed", "*.py.txt", "static/*", "templates/*", "migrations/*.yaml")
 """The files of a package that belong to it. Nothing else that lies in its folders is packed."""
-_RELEASE_FILE = "orchestrator/environment/installation/release_digest.py"
+_RELEASE_FILE = "orchestrator/open_run/public_page/release_digest.py"
 _INFO = f"tessera_train-{VERSION}.dist-info"
 _WHEEL = "Wheel-Version: 1.0\nGenerator: tessera\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 _SCRIPTS = "[console_scripts]\ntessera = orchestrator.__main__:main\n"
