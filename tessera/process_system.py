@@ -10,6 +10,7 @@ from rich.console import Console
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.standard_streams import finish_output
+from orchestrator.run.ending.errors import EXIT_CODES
 from orchestrator.run.ending.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
 from orchestrator.run.joining.background import comes_back, start_again
 from orchestrator.run.joining.role import RunEnded
@@ -17,8 +18,7 @@ from orchestrator.run.joining.system import Run, RunningSystem
 from orchestrator.run.local.sleep import WorkClock
 from tessera import runs
 from tessera.consent import check_parts
-
-_EXIT_CODES: dict[str, int] = {outcome: code for code, outcome in runs.OUTCOMES.items()}
+from tessera.watcher import OUTCOMES, Watcher
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class _RayRun:
     kind: str
     command_line: str
     console: Console
-    watcher: runs.Watcher
+    watcher: Watcher
 
     @property
     def steps(self) -> int:
@@ -39,7 +39,7 @@ class _RayRun:
         watcher = self.watcher
         code = runs.run(self.kind, config, self.command_line, self.console, watcher)
         failure = "" if watcher.trains else watcher.failure
-        return RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged, failure, watcher.is_handed_over)
+        return RunEnded(OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged, failure, watcher.is_handed_over)
 
 
 class ProcessSystem(RunningSystem):
@@ -61,7 +61,7 @@ class ProcessSystem(RunningSystem):
         end_with_terminal()
         return sigterm_raises()
 
-    def _watcher(self, config: RunConfig, console: Console) -> runs.Watcher:
+    def _watcher(self, config: RunConfig, console: Console) -> Watcher:
         return runs.command_watcher(config, console)
 
     def _new_run(self, kind: str, config: RunConfig, console: Console) -> _RayRun:
@@ -77,7 +77,7 @@ class ProcessSystem(RunningSystem):
         if restarts or comes_back(folder, end.outcome, self._work.awake_s, has_slept=self._work.has_slept):
             finish_output(console)
             start_again()
-        return _EXIT_CODES[end.outcome]
+        return EXIT_CODES[end.outcome]
 
     def check_block(self, config: RunConfig, folder: Path, allowed: str, console: Console) -> None:
         """Ask the person once whether the run may use its custom parts."""

@@ -140,7 +140,7 @@ def _run(
 
     with borrowed_process(), in_this_process():
         from orchestrator.environment.output.console import PlainConsole
-        from tessera.runs import Watcher
+        from tessera.watcher import Watcher
 
         watcher = Watcher(listed, keep_result)
         try:

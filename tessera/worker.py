@@ -45,13 +45,14 @@ from tessera.child_process import FOLDER_PREFIX
 from tessera.errors import RunError, StartAgainError
 from tessera.own_parts import for_planning, prepared
 from tessera.source_process import source_writer
+from tessera.watcher import Watcher
 
 MAX_WAITING = 100_000
 """Messages that wait for slow callbacks. Beyond, the driver waits, too; the participants never do."""
 PATHS = ("path", "place", "base", "folder", "file", "participants", "trial")
 """The arguments of jobs that name a file or a folder."""
 
-Run = Callable[[RunConfig, str, Console, runs.Watcher], int]
+Run = Callable[[RunConfig, str, Console, Watcher], int]
 """Carries out a run as `runs.run` does."""
 
 # The calls that extensions carry out. Their `api_hooks.py` has the contract of each.
@@ -70,7 +71,7 @@ class Caller(io.TextIOBase):
         super().__init__()
         self.ray = ray
         """Its arguments of `ray.init`, if it is connected to Ray."""
-        self.watcher = runs.Watcher(CallbackList(), self._forward)
+        self.watcher = Watcher(CallbackList(), self._forward)
         self._channel = channel
         self._in_lockstep = in_lockstep
         self._waiting: queue.Queue[bytes | None] = queue.Queue(MAX_WAITING)

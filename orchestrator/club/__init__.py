@@ -32,6 +32,7 @@ starts nothing again. While the host gathers people, its port is the *lobby*, to
     log/         intentions, their rules, and the ballots that order them
     people/      what a member can ask for, and what waits for her consent
     versions/    the config, the data and the room of each version
+    trustees/    who can open the model, and how a member answers for its key
     network/     the lobby, a guest's calls, and the couriers
     folder/      what a member's folder says
     formats/     what is stored and signed

@@ -10,6 +10,7 @@ from rich.console import Console
 
 from orchestrator.config.run_config import RunConfig
 from tessera import runs
+from tessera.watcher import Watcher
 
 
 def host(
@@ -18,7 +19,7 @@ def host(
     layers: Sequence[Mapping[str, Any]],
     arguments: list[str],
     warn: Callable[[str], object],
-) -> tuple[RunConfig, Callable[[RunConfig, str, Console, runs.Watcher], int]]:
+) -> tuple[RunConfig, Callable[[RunConfig, str, Console, Watcher], int]]:
     """Return the host's config, and a function that takes part in one run of the club once that config is prepared.
 
     The function returns the exit code. It raises StartAgainError if the club is in another run.
@@ -30,7 +31,7 @@ def host(
 
     loaded, given = host_config(path, arguments, options["name"], layers=layers, warn=warn)
 
-    def run(config: RunConfig, command_line: str, console: Console, watcher: runs.Watcher) -> int:
+    def run(config: RunConfig, command_line: str, console: Console, watcher: Watcher) -> int:
         runs.check_command("host", config)
         asked = HostOptions(**options)
         machine = CalledMachine(command_line, watcher)

@@ -9,11 +9,12 @@ from contextlib import AbstractContextManager
 from actors.interface.status import MeshStatus
 from actors.limits.allowance import LEAVE
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import member_key, member_trustee
+from orchestrator.artifacts.trustee.members import member_key
 from orchestrator.artifacts.trustee.sealed_run import owner_key
 from orchestrator.club.folder.earlier_cuts import EarlierCuts
 from orchestrator.club.folder.missed_records import MissedRecords
 from orchestrator.club.folder.wanted_scores import WantedScores, standing_grant
+from orchestrator.club.trustees.answering import member_trustee
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.inference.evaluation.scheduled import Evaluations
 from orchestrator.run.ending.interrupts import INTERRUPTED

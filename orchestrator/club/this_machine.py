@@ -33,9 +33,9 @@ from orchestrator.run.joining.system import Run
 from orchestrator.run.slurm.idle_watch import IdleState, idle_limited
 from orchestrator.telemetry.telemetry import Telemetry
 from orchestrator.telemetry.terminal.mesh_map import HANDSHAKE
-from tessera import runs
 from tessera.errors import StartAgainError
 from tessera.process_system import ProcessSystem
+from tessera.watcher import Watcher
 
 VERSION_FLAGS = ("--continue", "--serve", "--abandon")
 COMMAND_BEFORE = "TESSERA_COMMAND_BEFORE"
@@ -68,7 +68,7 @@ class ThisMachine(ProcessSystem, CommandSystem):
     def __init__(self, command_line: str) -> None:
         super().__init__(command_line)
         self._page: MemberPage | None = None
-        self._running: runs.Watcher | None = None
+        self._running: Watcher | None = None
         self._mesh: MeshConfig | None = None
         """That of the run, once it has one."""
         self._next: Sequence[str] = ()
@@ -158,7 +158,7 @@ class CalledMachine(ThisMachine):
         watcher: passes the run's news to the caller.
     """
 
-    def __init__(self, command_line: str, watcher: runs.Watcher) -> None:
+    def __init__(self, command_line: str, watcher: Watcher) -> None:
         super().__init__(command_line)
         self._callers_watcher = watcher
 
@@ -168,7 +168,7 @@ class CalledMachine(ThisMachine):
     def _signals(self) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()
 
-    def _watcher(self, config: RunConfig, console: Console) -> runs.Watcher:
+    def _watcher(self, config: RunConfig, console: Console) -> Watcher:
         return self._callers_watcher
 
     def ended(self, folder: Path, end: RunEnded, console: Console, *, restarts: bool) -> int:

@@ -15,11 +15,11 @@ from checkpoint.format.hashing import digest
 from checkpoint.kept import mark_kept
 from checkpoint.storage.run_claims import check_writable
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import check_hosted_trustees
 from orchestrator.club.folder.host_record import DEFAULT_ID, Training
 from orchestrator.club.folder.state_disk import make_kept_folder
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import pinned_checkpoints
+from orchestrator.club.trustees.choice import check_hosted_trustees
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig

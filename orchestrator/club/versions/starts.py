@@ -15,7 +15,7 @@ from checkpoint.catalog import next_timeline
 from checkpoint.format.holdings import Holdings
 from checkpoint.sealing.charter import Charter, Seat
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.members import FURTHER_MACHINE, hosted_trustees
+from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.artifacts.trustee.sealed_run import announce, invitation_entries
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.lab_seats import labs_plan
@@ -30,6 +30,7 @@ from orchestrator.club.log import changes as log
 from orchestrator.club.log.changes import Intention
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.switching.cuts import is_possible, labs_of, with_layout
+from orchestrator.club.trustees.choice import hosted_trustees
 from orchestrator.club.versions.fallback import serving_after, signed_lists
 from orchestrator.club.versions.room import lack_of_room
 from orchestrator.config.checks import check

@@ -1,10 +1,10 @@
-"""Connecting to a run that is under way, through any of its participants, and finding the key of its owner."""
+"""Connecting to a run that is under way, through any of its participants, and giving it the orders of its owner."""
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from actors.interface.status import MeshStatus
@@ -14,6 +14,9 @@ from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.active_runs import find_owner, find_run
 
+CONFIRM_S = 120.0
+"""Time that the voters have to decide on an order of the owner."""
+POLL_S = 1.0
 ANSWER_S = 10.0
 """Time that the participant which has answered last has for a status request, and then all others together."""
 SHORT_ANSWER_S = 1.0
@@ -205,3 +208,17 @@ def load_owner(run_id: str, folder: str, what: str, status: MeshStatus | None = 
             f"Only the run's owner can {what}: {error}. Use --owner to name the folder with the owner's key."
         ) from None
     return owner
+
+
+def give_order(
+    connection: RunConnection, send: Callable[[Any], object], is_decided: Callable[[MeshStatus], bool]
+) -> bool:
+    """Call `send` with a participant's actor until the status shows the decision. Return False at the deadline."""
+    deadline = time.monotonic() + CONFIRM_S
+    while not is_decided(status := connection.status()):
+        if time.monotonic() > deadline:
+            return False
+        if actor := connection.actors().get(status.observer):  # each time, since a voter that restarts forgets it
+            send(actor)
+        time.sleep(POLL_S)
+    return True

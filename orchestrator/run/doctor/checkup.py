@@ -5,14 +5,13 @@ from __future__ import annotations
 import dataclasses
 import json
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
 from actors.transport.connections.proxy import means_no_proxy, use_proxy
-from orchestrator.club.network.relay_check import relay_finding
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.device_proof import check_own_devices
 from orchestrator.run.doctor.finding import Finding, Level
@@ -34,7 +33,12 @@ from orchestrator.run.doctor.machine import (
 )
 from orchestrator.run.doctor.path import check_path, check_speed, measure_speed, observe
 from orchestrator.run.doctor.reachability import check_participant, invited_greeter, other_addresses, reachable
+from sharding.extensions import Hook
 
+_WITHOUT_PARTICIPANTS: Hook[Callable[[RunConfig, Sequence[str], Greeter], Iterable[Finding]]] = Hook(
+    "orchestrator", "checkup_hooks", "without_participants"
+)
+"""Finds what else is at the addresses of a ticket that no participant has accepted."""
 COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold red"}
 
 
@@ -66,11 +70,10 @@ def examine(
     accepting = [one.about for one in greeted if one.level is Level.GOOD]
     for one in greeted:  # one participant is enough to join
         yield dataclasses.replace(one, level=Level.WARNING) if accepting and one.about not in accepting else one
-    if config.mesh.hosted and not accepting:  # a ticket's first address may be a relay, which answers without members
-        relay = relay_finding(known[0], greeter.identity)
-        if relay.level is not Level.PROBLEM:
-            yield relay
-    if accepting:
+    if not accepting:
+        for explain in _WITHOUT_PARTICIPANTS.all():
+            yield from explain(config, known, greeter)
+    else:
         yield from check_path(observe(greeter, accepting))
         yield from check_speed(measure_speed(greeter, accepting))
         with reachable(config, greeter, accepting) as (_, finding):

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
 
 from orchestrator.run.ending.errors import TerminatedError
-from orchestrator.run.ending.own_process import SCHEDULER_SIGNALS, stop_at_warning, terminate_self
+from orchestrator.run.ending.own_process import SCHEDULER_SIGNALS, own_sigterms, stop_at_warning, terminate_self
 
 INTERRUPTED = threading.Event()
 """An event that is set once a user has asked this process to end."""
@@ -132,3 +133,36 @@ def ignored_interrupts() -> Iterator[None]:
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)
+
+
+@contextlib.contextmanager
+def sigterm_watched(terminated: Callable[[], None]) -> Iterator[None]:
+    """Call a function in another thread when SIGTERM comes from outside. The block waits for the call at its end.
+
+    That works whatever handles the signal, and also while the main thread is stuck.
+    Only the main thread may enter it, and SIGTERM must have a handler in Python.
+    """
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    own_before = own_sigterms()
+
+    def watch() -> None:
+        sigterms = 0
+        answered = 0
+        while numbers := os.read(reading, 256):
+            sigterms += numbers.count(signal.SIGTERM)
+            from_outside = sigterms - (own_sigterms() - own_before)
+            if from_outside > answered:
+                answered = from_outside
+                terminated()
+
+    thread = threading.Thread(target=watch, name="signals", daemon=True)
+    thread.start()
+    previous = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
+    try:
+        yield
+    finally:
+        signal.set_wakeup_fd(previous)
+        os.close(writing)
+        thread.join()
+        os.close(reading)

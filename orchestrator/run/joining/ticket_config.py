@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import importlib.util
 import random
 import socket
-from collections.abc import Iterator, Sequence
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from pathlib import Path
@@ -43,15 +45,18 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.doctor.reachability import reachable
-from orchestrator.run.joining.packages import install_needed
 from orchestrator.run.participants.addresses import invited_address
-from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL
+from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL, names_s3
 from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, shared_meaning, with_own_source
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
+from sharding.generic.version import installed_version, requirement
 from sharding.local_config import Ranks, Share
+from sharding.packages import installer
+from sharding.pretrained.published import has_bitsandbytes
 
+INSTALL_TIMEOUT_S = 3600
 QUIET_PORTS = range(61_000, 65_536)
 """Linux gives none of these to other programs by itself, so one that is free now stays so while Ray starts."""
 RANKS: dict[str, Any] = {
@@ -260,3 +265,24 @@ def with_corpus_if_there(config: RunConfig, console: Console) -> RunConfig:
     if config.data.source == NO_CORPUS:
         return config
     return dataclasses.replace(config, data=dataclasses.replace(config.data, kept_tokens=""))
+
+
+def install_needed(settings: Mapping[str, Any]) -> None:
+    """Install what the settings of a ticket need, if Tessera has its environment to itself. Raises ConfigError.
+
+    A ticket chooses only among these packages, and can name neither another one nor a place to get it from.
+    """
+    if not (command := installer()):
+        return
+    version = str(settings.get("model.transformers_version", ""))
+    needed = ["bitsandbytes"] if settings.get("model.frozen") == "nf4" and not has_bitsandbytes() else []
+    needed += ["s3fs>=2024.12"] if names_s3(settings) and not importlib.util.find_spec("s3fs") else []
+    try:
+        needed += [] if version in ("", installed_version()) else [requirement(version)]
+        if needed:
+            subprocess.run([*command, *needed], check=True, timeout=INSTALL_TIMEOUT_S)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    except (OSError, subprocess.SubprocessError):
+        raise ConfigError(f"This run needs {' and '.join(needed)}, and the installation has failed.") from None
+    importlib.invalidate_caches()

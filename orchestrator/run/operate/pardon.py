@@ -10,8 +10,7 @@ from actors.interface.status import MeshStatus
 from actors.steps.consensus.contributors import public_name
 from actors.steps.consensus.evidence import Pardon
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.control.owner_orders import give_order
-from orchestrator.run.control.run_connection import connect, load_owner
+from orchestrator.run.control.run_connection import connect, give_order, load_owner
 from orchestrator.telemetry.incidents.incident import names
 
 

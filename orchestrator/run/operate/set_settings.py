@@ -20,8 +20,7 @@ from orchestrator.environment.output.plain_names import visible
 from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.run.control.change_effects import effect_of
 from orchestrator.run.control.kept_changes import ChangeJournal, Notes, owners_changes, signed_order
-from orchestrator.run.control.owner_orders import give_order
-from orchestrator.run.control.run_connection import RunConnection, connect, load_owner
+from orchestrator.run.control.run_connection import RunConnection, connect, give_order, load_owner
 from orchestrator.run.control.setting_orders import given_values, ordered_settings
 from sharding.extensions import Hook
 from sharding.plan.steering import Change, described

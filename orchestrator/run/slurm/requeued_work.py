@@ -7,9 +7,8 @@ import signal
 from collections.abc import Callable
 
 from orchestrator.run.ending.errors import TerminatedError
-from orchestrator.run.ending.interrupts import INTERRUPTED, ignored_interrupts, sigterm_raises
+from orchestrator.run.ending.interrupts import INTERRUPTED, ignored_interrupts, sigterm_raises, sigterm_watched
 from orchestrator.run.ending.own_process import SCHEDULER_SIGNALS
-from orchestrator.run.ending.signal_watch import sigterm_watched
 from orchestrator.run.local.ray_job import STOPPED
 from orchestrator.run.slurm.requeue import Requeuer
 

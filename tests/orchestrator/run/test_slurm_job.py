@@ -31,6 +31,7 @@ from orchestrator.run.slurm.job import address_among_nodes
 from orchestrator.run.slurm.requeue import requeue_if_due
 from tessera import runs
 from tessera.callbacks import CallbackList
+from tessera.watcher import Watcher
 from tests.actors.steps.support.builders import commit_record
 
 RUNNING = "JobId=7 JobState=RUNNING Reason=None Restarts=0 PreemptTime=None"
@@ -182,7 +183,7 @@ def test_a_job_trains_although_the_controller_fails_at_its_start(slurm, monkeypa
 
 
 def test_the_commit_that_a_job_has_restored_is_no_progress():
-    watcher = runs.Watcher(CallbackList([]))
+    watcher = Watcher(CallbackList([]))
     for commit, has_advanced in ((7, False), (7, False), (8, True)):
         watcher.commit(commit_record(commit, slot=commit))
         assert watcher.has_advanced == has_advanced
@@ -191,7 +192,7 @@ def test_the_commit_that_a_job_has_restored_is_no_progress():
 def stop_slowly(monkeypatch, save, *settings, signal_it, has_checkpoint=True):
     """Let the job's run call `save` in the place of its last checkpoint, after `signal_it` has stopped it."""
     events = [types.SimpleNamespace(name=CheckpointCompleted.__name__)] if has_checkpoint else []
-    monkeypatch.setattr(runs.Watcher, "telemetry", types.SimpleNamespace(events=lambda: events, run_continues=False))
+    monkeypatch.setattr(Watcher, "telemetry", types.SimpleNamespace(events=lambda: events, run_continues=False))
 
     def run(command, config, line, console, watcher):
         watcher.trains = True

@@ -9,8 +9,9 @@ from actors.interface.status import RunPhase
 from actors.limits.allowance import LEAVE
 from actors.run_events.run_end import RunHandedOver
 from checkpoint.format.names import CheckpointId
-from orchestrator.artifacts.trustee.members import member_key, member_trustee
+from orchestrator.artifacts.trustee.members import member_key
 from orchestrator.artifacts.trustee.sealed_run import announce, owner_key
+from orchestrator.club.trustees.answering import member_trustee
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.old_snapshots import delete_snapshots
 from orchestrator.run.checkpoints.resume import resolve_checkpoint

@@ -53,7 +53,7 @@ def _clocks(world: MachineWorld) -> Replacements:
         **{f"{module}.time": clock for module in timed},
         **{f"{module}.datetime": Calendar for module in dated},
         "actors.keeping.keeper.REPAIR_S": REPAIR_S,
-        "orchestrator.artifacts.trustee.members.answering": _answering,
+        "orchestrator.club.trustees.answering.answering": _answering,
     }
 
 

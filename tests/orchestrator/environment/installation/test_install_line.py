@@ -14,7 +14,7 @@ from orchestrator.cli.main import main
 from orchestrator.club.folder.host_record import Training
 from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.installation.install_line import install_command
-from orchestrator.run.joining.packages import install_needed
+from orchestrator.run.joining.ticket_config import install_needed
 from sharding.packages import INSTALLER, TORCH, torch_command
 
 

@@ -1,0 +1,1 @@
+"""The members of a club as the trustees of its checkpoints."""

@@ -1,0 +1,169 @@
+"""Turns the telemetry of a run into the steps, events and result that callbacks get."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, cast
+
+from actors.interface.status import Event as ReportedEvent
+from actors.interface.status import MeshStatus
+from actors.run_events.driver import CheckpointSkipped
+from actors.run_events.run_end import RunHandedOver
+from actors.steps.consensus.commit_record import CommitRecord
+from checkpoint.catalog import CheckpointState, catalog
+from checkpoint.storage.store import Store
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
+from orchestrator.telemetry.format.padding import padding_after
+from tessera.callbacks import CallbackList, Event, Result, Step
+
+if TYPE_CHECKING:  # commands that do not train import this module, too
+    from orchestrator.telemetry.incidents.incident import Incident
+    from orchestrator.telemetry.telemetry import Telemetry
+
+OUTCOMES: dict[int, Literal["finished", "stopped", "failed"]] = {0: "finished", 1: "failed", 130: "stopped"}
+"""Exit code -> the outcome that it stands for."""
+
+
+class Watcher:
+    """The output of a run's telemetry that feeds callbacks, and makes the result.
+
+    Args:
+        callbacks: in this process.
+        forward: gets the same news, for the callbacks of another process.
+    """
+
+    def __init__(
+        self, callbacks: CallbackList, forward: Callable[[Step | Event | Result], None] = lambda news: None
+    ) -> None:
+        self._callbacks = callbacks
+        self._forward = forward
+        self._run: tuple[RunConfig, Path, Telemetry] | None = None
+        self._steps: list[Step] = []
+        self._validation_loss: float | None = None
+        self._outcome = ""
+        self._padding_share = 0.0
+        self.trains = False
+        """Whether a step was committed. From then on, the run soon follows `stop`."""
+        self.has_advanced = False
+        """Whether it has seen a second commit. The first may be one that a restarted participant has read from disk."""
+        self._first_slot: int | None = None
+        self.failure = ""
+        """Why the run has failed, or lacks its report or its final checkpoint."""
+        self.damaged = ""
+        """The folder of a checkpoint that the run could not use."""
+        self.is_handed_over = False
+        """Whether another lab has ended the run, so that the training can go on with another cut."""
+        self.also_watch: Callable[[RunConfig, Path, Telemetry], None] | None = None
+        """Called after `watch` with the same arguments, so that a command can add an output of its own."""
+
+    def watch(self, config: RunConfig, folder: Path, telemetry: Telemetry) -> None:
+        """Become an output of a run that begins."""
+        self._run = config, folder, telemetry
+        telemetry.add("callbacks", lambda: self)
+        if self.also_watch is not None:
+            self.also_watch(config, folder, telemetry)
+
+    @property
+    def steps(self) -> int:
+        """The number of committed steps that it has seen."""
+        return len(self._steps)
+
+    @property
+    def config(self) -> RunConfig | None:
+        """The resolved config of the run, once it has begun."""
+        return None if self._run is None else self._run[0]
+
+    @property
+    def telemetry(self) -> Telemetry | None:
+        """That of the run, once it has begun."""
+        return None if self._run is None else self._run[2]
+
+    @property
+    def awaited(self) -> str:
+        """For whom the run waits, if it waits for people. Any thread may ask."""
+        return "" if self._run is None else self._run[2].awaited
+
+    def stop(self) -> None:
+        """Ask the run to stop with a last checkpoint. Any thread may call this."""
+        if self._run is not None:
+            self._run[2].stop_requested = True
+
+    def phase(self, text: str) -> None:
+        """Callbacks do not see it."""
+
+    def status(self, status: MeshStatus) -> None:
+        """Callbacks do not see it."""
+
+    def incident(self, incident: Incident) -> None:
+        """Callbacks see the events of which it consists."""
+
+    def commit(self, record: CommitRecord) -> None:
+        """Take a committed step. The closing one only validates."""
+        self.trains = True
+        if self._first_slot is None:
+            self._first_slot = record.slot
+        self.has_advanced |= record.slot != self._first_slot
+        if record.validation_loss is not None:
+            self._validation_loss = record.validation_loss
+        if record.loss is not None:
+            figures = record.validation_loss, record.grad_norm, record.lr, record.tokens, record.seconds
+            step = Step(record.step + 1, record.loss, *figures, record.max_attention_logit, self._padding_share)
+            while self._steps and self._steps[-1].number >= step.number:  # a rollback has undone them
+                self._steps.pop()
+            self._steps.append(step)
+            self._tell(step)
+
+    def event(self, event: ReportedEvent) -> None:
+        """Take an event."""
+        self._padding_share = padding_after(event, self._padding_share)
+        self.is_handed_over |= event.name == RunHandedOver.__name__
+        if event.name == CheckpointSkipped.__name__:
+            self.damaged = str(event.data["checkpoint"])
+        self._tell(
+            Event(event.kind, event.detail, event.participant, cast(Any, event.severity), event.time, event.data)
+        )
+
+    def close(self, outcome: str = "", failure: str = "") -> None:
+        """Note how the run has ended."""
+        self._outcome = outcome
+        self.failure = failure
+
+    def _tell(self, news: Step | Event | Result) -> None:
+        self._forward(news)
+        self._callbacks.tell(news)
+        if self._callbacks.wants_stop:
+            self.stop()
+
+    def end(self, code: int) -> None:
+        """Pass on the result of a run that has returned this exit code. Raises what a callback has raised."""
+        if self._run is None:
+            return
+        config, folder, telemetry = self._run
+        if code and self._outcome == "finished":
+            why = why_not_saved(telemetry.events(), final_commit(config, telemetry.events())) or "it was not completed"
+            self.failure = f"The final checkpoint is missing from {config.checkpoint.url}: {why}"
+            if telemetry.report_problem:
+                self.failure = f"The report in {folder} is not complete: {telemetry.report_problem}"
+        report: dict[str, Any] = {}
+        with contextlib.suppress(OSError, ValueError):  # `failure` says it
+            report = json.loads((folder / "report.json").read_bytes())
+        outcome = OUTCOMES[code]
+        store = _store_with_model(config) if has_store(config) else None
+        self._tell(Result(config.run_id, outcome, store, folder, self._validation_loss, tuple(self._steps), report))
+        if self._callbacks.error is not None:
+            raise self._callbacks.error
+
+
+def _store_with_model(config: RunConfig) -> str | None:
+    """Return the run's store if it has a checkpoint of the run, or the one that the run has begun with."""
+    settings = config.checkpoint
+    with contextlib.suppress(ValueError):
+        for one in catalog(Store.open(settings.url)):
+            is_good = one.state is CheckpointState.GOOD
+            if is_good and one.manifest and (one.manifest.run == config.run_id or settings.resume == settings.url):
+                return settings.url
+    return None
