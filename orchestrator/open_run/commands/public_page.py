@@ -45,8 +45,8 @@ def _status(options: argparse.Namespace, console: Console, otherwise: Handler) -
 
 def _verify(options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
     from orchestrator.open_run.contributor.account import stored_account
+    from orchestrator.open_run.expected_owner import expected_owner
     from orchestrator.open_run.public_page.check import is_page, verify_page
-    from orchestrator.open_run.public_page.expected_owner import expected_owner
 
     if not is_page(options.run):
         if options.name or options.all or options.line:
