@@ -12,7 +12,7 @@ from orchestrator.cli.path_arguments import mark_paths
 from sharding.extensions import Hook
 
 _DECLARE: Hook[Callable[[Commands], None]] = Hook("orchestrator", "commands.*", "declare")
-"""Adds a module's own commands."""
+"""Adds a module's own commands. Folders come in the order of their names, so an action can follow its command."""
 _EXTEND: Hook[Callable[[Commands], None]] = Hook("orchestrator", "commands.*", "extend")
 """Adds an extension's flags and cases to the commands of others, once all are declared."""
 

@@ -8,9 +8,10 @@ import pytest
 
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
-from orchestrator.club.commands.host import host_arguments, host_command
+from orchestrator.club.commands.host import host_arguments
 from orchestrator.club.host import HostCommand, HostOptions, training_of
 from orchestrator.club.host_config import host_config, remembered_for
+from orchestrator.club.operate.hosting import host_command
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from tests.integration.club_world import club, has_said, off, on

@@ -8,21 +8,22 @@ from pathlib import Path
 import pytest
 
 from orchestrator.artifacts.export.places import find_checkpoint
-from orchestrator.club.commands.host import host_command
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.founding.joining import approve_founding
+from orchestrator.club.operate.hosting import host_command
 from orchestrator.club.people.governance import Governance
 from orchestrator.config.run_config import ConfigError
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.story import FOUR, SLOW, Story, Strike
 from tests.integration.test_steering_with_cuts import stop_at
 from tests.integration.test_switching import ALL, playing, trained_by
-from tests.worlds.life.labs.founding import RELAY, host_options
+from tests.worlds.life.labs.founding import RELAY
 from tests.worlds.life.labs.jobs import JobState
 from tests.worlds.life.labs.login_node import on_login_node
 from tests.worlds.life.labs.story import Lab
 from tests.worlds.life.machine import CLUB
+from tests.worlds.life.world import host_options
 from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow

@@ -43,7 +43,7 @@ MODULES = (
         "orchestrator.club.operate.trustee_actions",
         "orchestrator.run.driver",
     ),
-    *("orchestrator.cli.commands.join", "orchestrator.club.commands.host", "orchestrator.club.operate.hosted_join"),
+    *("orchestrator.run.operate.join", "orchestrator.club.operate.hosting", "orchestrator.club.operate.hosted_join"),
     *("fsspec", "pyarrow", "pydantic.v1", "wandb", "tests.sharding.support.audit"),
 )
 READY = b"ready\n"

@@ -63,8 +63,8 @@ class _Membership(JoinPart):
     def join_without_ticket(self, request: JoinRequest, console: Console) -> int | None:
         if not isinstance(request, _AsHost):
             return None
-        from orchestrator.club.commands.host import host_command
         from orchestrator.club.operate.host_arguments import arguments_in
+        from orchestrator.club.operate.hosting import host_command
         from orchestrator.club.this_machine import ThisMachine
 
         options = request.options

@@ -38,7 +38,7 @@ def refusal(capsys, *arguments):
 @pytest.mark.parametrize("flag", ["--name=x", "--account=x", "--allow-part=x", "--background", "--service"])
 def test_join_at_the_hosting_lab_refuses_the_flags_that_it_cannot_follow(homes, monkeypatch, capsys, flag):
     log_in(homes[HOST], monkeypatch)
-    monkeypatch.setattr("orchestrator.club.commands.host.host_command", lambda *given: pytest.fail("it has started"))
+    monkeypatch.setattr("orchestrator.club.operate.hosting.host_command", lambda *given: pytest.fail("it has started"))
     assert f"Leave out {flag.removesuffix('=x')}." in refusal(capsys, "join", flag)
 
 

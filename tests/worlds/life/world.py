@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import argparse
+import dataclasses
 import io
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, redirect_stderr, redirect_stdout
 from functools import partial
+from typing import Any
 
 from rich.console import Console
 
-from orchestrator.club.commands.host import host_arguments, host_command
 from orchestrator.club.folder.club_folder import club_named
+from orchestrator.club.host import HostOptions
+from orchestrator.club.operate.host_arguments import HostArguments
 from orchestrator.club.operate.host_tickets import print_club_tickets
 from orchestrator.club.operate.hosted_join import join_hosted
+from orchestrator.club.operate.hosting import host_command
 from orchestrator.club.people.governance import Governance
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.environment.output.console import PlainConsole
@@ -51,6 +54,13 @@ class _Terminal(io.StringIO):
         return len(text)
 
 
+def host_options(**given: Any) -> HostArguments:
+    """Return the arguments of a `tessera host` that has only these flags."""
+    names = {field.name for field in dataclasses.fields(HostOptions)} & set(given)
+    asked = HostOptions(**{name: given.pop(name) for name in names})
+    return HostArguments(asked, **given)
+
+
 class LifeWorld(MachineWorld):
     """It begins without machines. Only one may be open at a time, since it replaces the calendar."""
 
@@ -80,13 +90,13 @@ class LifeWorld(MachineWorld):
 
     def hosts(self, machine: Machine, settings: Sequence[str], **options: object) -> Callable[[], int]:
         """Return `tessera host` with the shipped club.yaml, these settings, and options such as `continues=True`."""
-        given = argparse.Namespace(
+        given = host_options(
             config=str(RUN_CONFIGS / "club.yaml"),
             set=[*settings, f"telemetry.output={machine.disk}/outputs"],
             name=machine.name,
             **options,
         )
-        return partial(host_command, host_arguments(given), self.console(machine), self.system)
+        return partial(host_command, given, self.console(machine), self.system)
 
     def joins(self, machine: Machine, host: Machine, settings: Sequence[str] = ()) -> Callable[[], int]:
         """Let the host print a ticket, and return `tessera join` with it."""

@@ -1,1 +1,1 @@
-"""Tests of `orchestrator.cli.joining`."""
+"""Tests of `tessera join`, and of the commands about its tickets."""

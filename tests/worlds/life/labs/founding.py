@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import random
 from collections.abc import Callable
@@ -11,11 +10,10 @@ from pathlib import Path
 
 import yaml
 
-from orchestrator.club.commands.host import host_arguments, host_command
 from orchestrator.club.folder.stored_state import approved_terms
 from orchestrator.club.formats.approval import approval_code
 from orchestrator.club.founding.joining import approve_founding, declare_lab
-from orchestrator.club.operate.host_arguments import HostArguments
+from orchestrator.club.operate.hosting import host_command
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.joining.ticket_file import read_tickets
@@ -25,7 +23,7 @@ from tests.worlds.life.labs.story import COMMON_START_S, IDLE_LIMIT_S, SNAPSHOT_
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import DAY_S
 from tests.worlds.life.rule_watch import RuleViolation
-from tests.worlds.life.world import LifeWorld
+from tests.worlds.life.world import LifeWorld, host_options
 from tests.worlds.trace import Trace
 
 RELAY = "relay:7470"
@@ -57,11 +55,6 @@ TINY = (
     f"mesh.common_start_s={COMMON_START_S}",
 )
 """These replace the model and the numbers of labs.yaml."""
-
-
-def host_options(**given: object) -> HostArguments:
-    """Return the options of a `tessera host` that has only these arguments."""
-    return host_arguments(argparse.Namespace(**given))
 
 
 class Founding:

@@ -14,10 +14,10 @@ from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import state_folder
 from orchestrator.club import runner
 from orchestrator.club.backup import restore_backup
-from orchestrator.club.commands.host import host_command
 from orchestrator.club.folder.lab_seats import idle_before_run
 from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
 from orchestrator.club.operate.host_arguments import arguments_in
+from orchestrator.club.operate.hosting import host_command
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
 from orchestrator.run.participants.tickets import Ticket
@@ -25,10 +25,9 @@ from orchestrator.run.slurm.common_start import Hold, IdleRule, Requeue, Wait
 from orchestrator.run.slurm.idle_watch import IdleState
 from orchestrator.telemetry.format.states import ABSENT
 from orchestrator.telemetry.incidents.waiting import awaited_members
-from tests.worlds.life.labs.founding import host_options
 from tests.worlds.life.labs.story import FURTHER_STEPS, IDLE_LIMIT_S, Blow, Lab
 from tests.worlds.life.machine import CLUB, Machine
-from tests.worlds.life.world import LifeWorld
+from tests.worlds.life.world import LifeWorld, host_options
 
 KILL_WAIT_S = 30.0
 """Slurm's default time between SIGTERM and SIGKILL."""
