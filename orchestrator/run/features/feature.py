@@ -6,15 +6,17 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder_at
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.participants.launcher import LaunchedParticipant
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.telemetry import Telemetry
+
+if TYPE_CHECKING:  # it imports Ray, which a command must not do before it has set the token of the run's cluster
+    from orchestrator.run.participants.launcher import LaunchedParticipant
 
 
 @dataclass(frozen=True)

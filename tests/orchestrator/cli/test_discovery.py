@@ -51,3 +51,16 @@ def test_the_cores_commands_work_without_the_extensions_folders(tmp_path):
     for line in ("status absent", "stop absent", "export absent model"):
         done = core(*line.split())
         assert done.returncode == 2 and done.stderr.startswith("tessera: ") and "absent" in done.stderr, done.stderr
+
+
+def test_the_commands_that_connect_to_a_run_do_not_import_ray_first():
+    """Ray reads its token when it is imported, and a command knows the token only once it has found the run."""
+    modules = [
+        *(f"run.operate.{name}" for name in ("status", "stop", "set_settings", "ticket", "owner", "remove_voters")),
+        *(f"club.operate.{name}" for name in ("hooks", "host_stop", "set_settings", "host_tickets", "version_choice")),
+        *(f"inference.terminal.{name}" for name in ("chat", "generate_run", "keys")),
+        "open_run.operate.hooks",
+        "planning.operate.hooks",
+    ]
+    imports = "".join(f"import orchestrator.{name}; assert 'ray' not in sys.modules, '{name}'\n" for name in modules)
+    subprocess.run([sys.executable, "-c", f"import sys\n{imports}"], cwd=ROOT, check=True)
