@@ -66,53 +66,64 @@ validation:
 not_in_nav: /project/
 
 nav:
-  - Start:
-      - Overview: index.md
+  - Overview: index.md
+  - On a Ray cluster:
+      - Start here: on_ray.md
       - On one laptop: howto/one_laptop.md
       - Concepts: concepts.md
-      - Platforms: howto/platforms.md
-      - GPUs and memory: howto/devices.md
-      - Something is wrong: howto/troubleshooting.md
-  - Researchers:
-      - Try a new method: howto/methods.md
-      - Try your settings first: howto/trial.md
+      - Submit a job: howto/ray_cluster.md
+      - Nodes that come and go: elastic.md
+      - Operate a run: howto/operate.md
       - Stop and resume: howto/resume.md
-      - A recipe for long runs: howto/recipe.md
-  - Labs together:
+      - Inject faults: fault_injection.md
+      - Kubernetes: howto/kubernetes.md
+      - Slurm: howto/slurm.md
+      - Ray Data and Ray Tune: howto/ray_libraries.md
+      - GPUs and memory: howto/devices.md
+      - Platforms: howto/platforms.md
+      - Something is wrong: howto/troubleshooting.md
+  - Across labs:
+      - Start here: across_labs.md
+      - Plan it: plan_labs.md
       - Pre-train with other labs: howto/labs.md
       - Train while a lab is away: howto/labs_away.md
-      - Plan it: planning.md
-      - A Ray cluster: howto/ray_cluster.md
-      - Nodes that come and go: elastic.md
-      - Ray Data and Ray Tune: howto/ray_libraries.md
       - Several clusters: howto/several_clusters.md
-      - Slurm: howto/slurm.md
-      - Kubernetes: howto/kubernetes.md
-      - Buckets: howto/bucket.md
-      - Trustees: howto/trustees.md
-      - Let others join: howto/join.md
-  - A lab with volunteers:
+  - Open runs:
+      - Start here: open_runs.md
+      - Plan it: plan_open_run.md
       - Start an open run: howto/open_run.md
-      - Keep it going: howto/operate.md
+      - Keep it going: howto/open_run_operations.md
       - Several founding sites: howto/founding_sites.md
       - For volunteers: howto/contribute.md
-  - Friends with a club:
+  - Clubs:
+      - Start here: clubs.md
       - Train with friends: howto/club.md
       - Chat and correct: howto/chat.md
       - Teach facts: howto/teach.md
+      - Exported chats and documents: howto/exports.md
       - Members, trustees and the host: howto/members.md
-      - Upgrade: howto/upgrade.md
-  - Data and models:
+  - Data, models, methods:
       - Your own data: howto/own_data.md
       - Published corpora: howto/corpora.md
-      - Exported chats and documents: howto/exports.md
+      - Plan a run: planning.md
+      - A recipe for long runs: howto/recipe.md
       - Fine-tune: howto/finetune.md
       - Tune on preferences: howto/preference.md
       - Which models work: models.md
       - Frozen weights: frozen_weights.md
+      - Try a new method: howto/methods.md
+      - Try your settings first: howto/trial.md
       - Evaluate: howto/evaluate.md
       - Serve: howto/serve.md
       - Export: export.md
+  - Across sites:
+      - Keys and failures: sites.md
+      - Let others join: howto/join.md
+      - Trustees: howto/trustees.md
+      - Buckets for guests: howto/bucket.md
+      - Credit: howto/credit.md
+      - Upgrade: howto/upgrade.md
+      - Threat model: threat_model.md
   - Reference:
       - Commands: commands.md
       - Settings: config.md
@@ -124,12 +135,12 @@ nav:
       - Performance: performance.md
       - Studies:
           - Questions and answers: project/benchmarks/STUDIES.md
+          - Nodes that come and go: project/benchmarks/studies/nodes.md
           - Open runs: project/benchmarks/studies/open_runs.md
           - Learning over slow links: project/benchmarks/studies/slow_links.md
           - Fine-tuning and clubs: project/benchmarks/studies/fine_tuning.md
           - Faults and scale: project/benchmarks/studies/protocols.md
           - Speed and memory: project/benchmarks/studies/speed.md
-      - Threat model: threat_model.md
       - Ports and secrets: project/SECURITY.md
       - Changelog: project/CHANGELOG.md
   - Internals:
@@ -138,16 +149,10 @@ nav:
           - The step protocol: internals/step_protocol.md
           - Flowing rounds: internals/flowing_rounds.md
           - Checking work: internals/checking_work.md
-          - Faulty contributors: internals/faults.md
-          - Membership: internals/membership.md
-          - Joining, leaving, moving: internals/joining.md
           - NAT traversal and relays: internals/paths.md
           - Codecs: internals/codecs.md
           - Checkpoints: internals/checkpoints.md
-          - Generation: internals/serving.md
-          - A club's log: internals/club_log.md
       - Work on Tessera:
           - Contributing code: project/CONTRIBUTING.md
           - Testing: project/tests/TESTING.md
-          - Injecting faults: fault_injection.md
           - Benchmarks: project/benchmarks/README.md

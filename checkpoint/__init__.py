@@ -6,4 +6,15 @@ When a training run diverges, its parameters can stay finite, so a checkpoint is
 `diverged` if its loss exceeds 1.5 L + 1, where L is the lowest loss of older checkpoints with the same data. For a
 pretrained model, the limit is 1.5 L + 4. The first step of a resumed run is judged likewise, except with
 `consensus.liars`. An open run's checkpoints are not judged at all.
+
+Each rank copies its part of the state off its GPU once for a step's snapshot and checkpoint. Training waits only for
+that copy, which needs as much main memory. The ranks then write side by side, and each loads only its own part, with
+any degrees.
+
+If a stage has holders, only they write it. If a writer fails, its stage's other writers take over its part. A
+checkpoint that is being written is finished, with at most one copy in memory. Those that are due meanwhile are skipped,
+but the best and the last one wait for it.
+
+A disk without room for `keep_last` + 1 checkpoints keeps fewer. The rules for deleting cover earlier runs that a run
+continues with the same data, whatever their ids, but no finished model. Its start names what stays.
 """

@@ -1,6 +1,6 @@
 """Scheduled lies: for one step, a participant says something else than it knows.
 
-Pure, and also used by simulated worlds. docs/fault_injection.md says how the others notice each lie.
+Pure, and also used by simulated worlds. docs/internals/checking_work.md says how others notice each lie.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Gossip membership as a pure state machine: SWIM with Lifeguard and push-pull. See docs/internals/membership.md.
+"""Gossip membership as a pure state machine: SWIM with Lifeguard and push-pull.
 
 Incarnations start at the Unix time, so a process outranks its predecessor even after a lost disk. A suspect refutes
 with a higher incarnation. Once two verdicts of one accuser were disproved by their subject and a third member, others
@@ -25,4 +25,14 @@ certificate's. Unsigned, stale or oversized statements have no effect.
 If a fifth of the members, and at least two, stop answering at the same time, each side reports the event `partition`.
 When the network is back, members check for themselves before they believe the deaths that the other side has declared.
 If the hashes of two members' lists stay different, that is reported as `view-split`.
+
+Every `probe_interval_s`, each member pings another one, at the port that the training uses. `mesh.profile` sets the
+times, which `state/profile.py` lists. On a Ray cluster, the driver shortens a suspicion if the suspect's raylet is
+silent too.
+
+For a limited time, members retry those that they believe dead, and addresses for joining that no present member has. If
+one answers, the two sides merge their lists. Each member keeps addresses on disk, so it needs no founder after a
+restart. Two members that know only lost addresses do not find each other.
+
+Gossip is not a consensus protocol, and does not decide who may vote. benchmarks/studies/protocols.md has its traffic.
 """

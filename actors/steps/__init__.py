@@ -29,12 +29,18 @@ A member cannot prove that a neighbour has sent a value that is not finite, so i
 commit, unless a founder reports a contributor. A contributor's report never counts against a founder, and gives no
 strike in a flowing round.
 
-In a club, a copy of a vote file counts as a lost vote: the others admit its member again as a new voter, and the
-original folder has no vote from then on. If too few others are left for a quorum, the run waits until every voter is
-present, and some copies get their votes back. Do not start their originals afterwards.
+A restored vote file may lack the newest promises, so its voter could help to decide a step a second time. In a club, a
+copy, restore or `chown` of that file therefore counts as a lost vote: the others admit its member again as a new voter,
+and the original folder has no vote from then on. If too few others are left for a quorum, the run waits until every
+voter is present, and some copies get their votes back. Do not start their originals afterwards.
 
 Before its first checkpoint, a run with `rollback` returns to snapshots or to its first step. It begins again only
 within its first two checkpoint or snapshot intervals, and never when it fine-tunes all weights.
 
 After the last update, a closing step validates the model and compares the hashes, so that this update is checked too.
+
+A member that receives a value that is not finite drops that microbatch and keeps its work, and a sender that keeps
+doing so can be excluded. Each relapse of a suspended member doubles its time. A run has diverged once every reachable
+replica of a stage has computed such a value three times, without a commit of that stage's work in between. In an open
+run only founders count, and they first try again without contributors.
 """

@@ -1,6 +1,6 @@
 """`scripts/bench membership`: a mesh of real processes on loopback, or a simulated one.
 
-See docs/internals/membership.md.
+See the docstring of `actors.membership`.
 """
 
 from __future__ import annotations

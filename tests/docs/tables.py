@@ -12,18 +12,23 @@ from tests.docs.pages import ROOT
 
 LIMITS = {
     "run": {
-        "members up to which a door admits": "orchestrator/open_run/admission/capacity.py:MAX_MEMBERS",
-        "seats of an open stage, with flowing rounds": "actors/steps/consensus/planned_route.py:MOST_STAGE_SEATS",
-        "machines in a door's queue": "orchestrator/open_run/admission/door.py:MAX_WAITING",
-        "of those, from one address": "orchestrator/open_run/admission/door.py:MAX_PER_SOURCE",
         "microbatches of a round, times stages": "actors/steps/consensus/packed_work.py:MAX_CELLS",
         "activation of a microbatch": "actors/transport/wire/frame.py:MAX_PAYLOAD bytes",
+        "rollbacks, until a resume": "actors/steps/consensus/timeline.py:MAX_ROLLBACKS",
+        "timelines": "checkpoint/format/names.py:MAX_TIMELINE",
+        "changes by `tessera set`, until a resume": "actors/steps/consensus/membership_messages.py:MAX_CHANGES",
+    },
+    "sites": {
         "trustees": "checkpoint/format/seal.py:MAX_TRUSTEES",
         "revocations": "actors/membership/revocations.py:MAX_REVOCATIONS",
-        "rollbacks, until a resume": "actors/steps/consensus/timeline.py:MAX_ROLLBACKS",
-        "timelines, of which a switch uses two": "checkpoint/format/names.py:MAX_TIMELINE",
         "pardoned machines, until a resume": "actors/steps/consensus/evidence.py:MAX_PARDONED",
-        "changes by `tessera set`, until a resume": "actors/steps/consensus/membership_messages.py:MAX_CHANGES",
+        "a file that a member offers its club": "orchestrator/club/log/rules.py:MAX_FILE_BYTES bytes",
+    },
+    "open": {
+        "members up to which an admission server admits": "orchestrator/open_run/admission/capacity.py:MAX_MEMBERS",
+        "seats of an open stage, with flowing rounds": "actors/steps/consensus/planned_route.py:MOST_STAGE_SEATS",
+        "machines in its queue": "orchestrator/open_run/admission/door.py:MAX_WAITING",
+        "of those, from one address": "orchestrator/open_run/admission/door.py:MAX_PER_SOURCE",
     },
     "data": {
         "a row": "orchestrator/data/rows/limits.py:MAX_ROW_BYTES bytes",
@@ -31,7 +36,6 @@ LIMITS = {
         "characters that a tokenizer takes as one word": "orchestrator/data/tokens/pieces.py:MAX_PIECE",
         "a PDF or Word file": "orchestrator/data/formats/document_files.py:MAX_BYTES bytes",
         "pages of a PDF": "orchestrator/data/documents/pdf.py:MAX_PAGES",
-        "a file that a member offers its club": "orchestrator/club/log/rules.py:MAX_FILE_BYTES bytes",
         "a config or participants file": "orchestrator/config/yaml_text.py:MAX_BYTES bytes",
     },
     "away": {

@@ -1,4 +1,4 @@
-"""The messages that docs/howto/troubleshooting.md explains are those of the code."""
+"""The messages that the manual's tables explain are those of the code."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from functools import cache
 
 import pytest
 
-from tests.docs.pages import ROOT
+from tests.docs.pages import GUIDES, REFERENCE
 from tests.shape.modules import load
 
-ROWS = re.findall(r"^\| `([^`]+)`", (ROOT / "docs" / "howto" / "troubleshooting.md").read_text(), re.MULTILINE)
+_MANUAL = "".join(page.read_text() for page in (*GUIDES, *REFERENCE))
+_TABLES = re.findall(r"^\| message \| what to do \|\n(?:\|.*\n)+", _MANUAL, re.MULTILINE)
+ROWS = re.findall(r"^\| `([^`]+)`", "".join(_TABLES), re.MULTILINE)
 _MARKUP = re.compile(r"\[/?[a-z ]*\]")
 
 
@@ -38,5 +40,5 @@ def test_an_explained_message_exists(message: str) -> None:
     )
 
 
-def test_the_page_explains_messages() -> None:
+def test_the_manual_explains_messages() -> None:
     assert len(ROWS) > 15

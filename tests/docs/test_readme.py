@@ -17,7 +17,7 @@ def words(page):
 def test_the_readme_and_the_manual_are_short():
     """Make room by leaving things out, and not by packing sentences."""
     assert words(README) <= 1_400
-    assert words(README) + sum(words(page) for page in (ROOT / "docs").rglob("*.md")) <= 58_000
+    assert words(README) + sum(words(page) for page in (ROOT / "docs").rglob("*.md")) <= 48_000
 
 
 def test_the_manual_gives_conditions_instead_of_usually():

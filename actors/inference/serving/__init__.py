@@ -1,4 +1,4 @@
-"""Generation through the stages: a pure protocol beside the step protocol. See docs/internals/serving.md.
+"""Generation through the stages: a pure protocol beside the step protocol.
 
 An answer has a *route*, with one replica of each stage. Each of those is a *hop*. Its *entry* is the participant that
 the API server has asked. A token goes from the first hop to the last one, which chooses the next token and sends it to
@@ -26,4 +26,18 @@ for a batch, and its load. The prompt passes through the stages in pieces of up 
 
 A token depends on its logits, the seed and its position, so a new route writes the same text. Only batches and devices
 round differently.
+
+If a replica dies, leaves or falls silent, and its stage has another, a new route rebuilds the caches from the text so
+far. If the entry dies, the gateway continues at another participant of its cluster, if there is one.
+
+When an answer ends, the replicas *park* its cache for up to `serve.prefix_cache_s`. The entry sends a prompt that
+begins alike along the same route to reuse that cache, unless that route is too busy.
+
+For speculative decoding, stage 0 sends *drafts*, which are guesses of the next tokens, along with the newest one. The
+last stage keeps those that match its own choices, so even a sampled answer is that of plain decoding, apart from
+rounding. Models with recurrent layers get none.
+
+With `serve.while_training`, an answer comes from a single commit: a recent one, or a club's finished version. The
+replicas keep a copy of its weights as long as answers use it. In a run that only serves, participants hold only weights
+and need no corpus, but join, leave and fetch stages as in training.
 """

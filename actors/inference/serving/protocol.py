@@ -1,4 +1,4 @@
-"""The serving protocol at one participant: `handle(now, event) -> effects`. See docs/internals/serving.md.
+"""The serving protocol at one participant: `handle(now, event) -> effects`.
 
 Each participant has two parts: `Entry` for the requests of its gateways, and `Replica` for the routes that pass it.
 """

@@ -37,4 +37,14 @@ A validation microbatch that has passed contributors counts when a route with ot
 three routes disagree, or none is left, the lowest loss counts.
 
 After a part is refused, other replicas compute its microbatches again, so a loss spike costs time but no samples.
+
+Newcomers are checked more often, and so are passes with an unusual size, direction or loss. A distance below 0.8 counts
+only once it recurs, because bf16 now and then sends a token to another expert. While no stage has a second replica,
+nothing is signed.
+
+Runs with `train.objective=teach` are exempt from the limits on parts, and flowing rounds clip parts instead. The
+validation of a contributor that computes a stage alone cannot be checked.
+
+The voters decide on a signed pardon between two rounds. The old evidence is then void, but new wrong work convicts the
+member again.
 """

@@ -40,4 +40,27 @@ If the run tolerates as many lying voters as it has, these rules hold:
 - Voters refuse a proposal that they see to be wrong, such as an invented ticket or an average that its replicas have
   not signed.
 - A return to an earlier commit needs more leaders to propose it than may lie.
+
+The voters take turns as leader if all members vote, or if liars are tolerated. Otherwise the leader stays until it
+fails, or loses its vote.
+
+Without `consensus.liars`, a club of up to nine machines goes on if all stages and more than half of the machines are on
+and reach each other, whoever has switched off last. Training also needs one that has the text. In a larger club,
+members hand their votes back when they go, so that those who stay keep their quorum. The last three voters keep their
+votes, and two of them have to return before the club goes on.
+
+These rules hold in every run:
+
+- A promise or vote is on disk before it is sent, so it outlasts a restart. A participant that has lost its disk is a
+  new voter.
+- Apart from the owner's removals, only a decision changes the voters, so two halves of a partition cannot both have a
+  quorum.
+- After a rollback, no state from the abandoned steps is ever used.
+- The owner's removal of voters keeps the current view, so a commit that a remaining voter has accepted is still
+  finished.
+
+With `consensus.liars` f above 0, a quorum is floor((n + f) / 2) + 1 of n voters, so two quorums share an honest one.
+That alone is not enough: a leader could propose two decisions with one ballot. So a quorum first *endorses* a proposal,
+as in PBFT, at the cost of a round trip. With 3f voters or fewer, a majority decides, and no liar is tolerated. The
+committee has up to nine voters, or 3f + 3 if f is above 2.
 """

@@ -8,4 +8,21 @@
 A contributor asks its stage's holders and some other contributors, and takes only chunks with the hashes that a founder
 has offered. Holders keep the newest two to eight averages, so a member that has missed only those does not need the
 whole state.
+
+If the parameters of replicas differ and there is no majority, the run returns to earlier snapshots, since replaying
+would need every average since then. If that does not help, `train.on_stage_lost` decides, or one replica is believed,
+with a warning.
+
+Progress restarts a wait for work. A restore also gets a second for each 25 MB of its stage's memory. Shards that miss a
+deadline are replaced, and the new ones get twice the time.
+
+A founder of a run with holders fetches only from founders. The only replica of a stage with over two million parameters
+hashes them only for a joiner, so its `hashes` in a report are empty.
+
+A spare (`layout.spares`) takes part in averages, but trains only when no other replica of its stage can. It costs up to
+one replica's averaging traffic, because it must have each average at once.
+
+Unless `layout.rebalance=false`, the leader moves one replica at a time to the slowest stage, if that promises enough
+speed. A move respects the replica's memory and share. In a run with holders, the lab's GPUs move between open and
+reserved stages as contributors come and go. `rebalance.py` has the thresholds.
 """

@@ -28,4 +28,18 @@ serving the result at once, with a notice that the host has signed in advance.
 Unlike those of the steps, the log's messages are files, which can wait for weeks. A member also keeps the *charters*. A
 charter lists the trustees, the host and each machine's layers, and is signed by enough trustees of the charter before
 it. With this chain, somebody who was away for years can check the present state.
+
+A change needs the signatures of `checkpoint.threshold` trustees, by default more than half, with these exceptions:
+
+- In an admission, the host's ticket counts as her signature. Under the rule `host`, she admits alone.
+- A change of a training's settings, or a budget of scores, needs more than half even with a lower threshold.
+- The host alone can name another host, revoke a ticket, and accept or decline a file.
+- The host's program begins a run, ends a training with its manifest, and lets a version answer. While she is off, the
+  programs of more than half of the trustees end a training and serve it.
+
+The quorum of a ballot is more than half of the trustees, or a higher threshold.
+
+A restored or copied key may have forgotten a vote. It votes again once all other trustees have answered it, or two
+entries after enough of them have. If one is gone for good and the rest are a quorum, `tessera trustee approve` asks the
+key's owner whether to go on without that answer.
 """

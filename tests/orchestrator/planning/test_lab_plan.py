@@ -36,7 +36,7 @@ pytestmark = pytest.mark.slow
 KEPT = {"averaging.interval", "averaging.bits", "codec.ratio"}
 ALL_CHANNELS = ("codec.ratio=4", "codec.rotate=true")
 GAIN = re.compile(r"(\d\.\d\d) \((\d\.\d\d) to (\d\.\d\d)\) times as fast as the lab alone")
-SPEED_FACTOR = re.compile(r"(\d\.\d\d) times (?:its|the lab's) tokens a second")
+SPEED_FACTOR = re.compile(r"(\d\.\d\d) times (?:its|the lab's) tokens per second")
 TOKEN_FACTOR = re.compile(r"needs (\d\.\d\d) times the tokens")
 FILE = """\
 lab:

@@ -49,4 +49,15 @@ Founders also refuse an average that a contributor has made far larger than its 
 
 A cheater could compute each round's first step honestly, and invent the rest. That shows in the losses of its routes,
 which the leader compares with the others before the average.
+
+The leader gives each microbatch one route, shortly before it is needed, and prefers the replicas with the shortest
+queues. So a member that slows down gets less work at once.
+
+The founders of the last stage send the losses straight to the leader. A contributor can raise the training loss by bad
+work, but cannot report a false one.
+
+When nearly all contributors fall silent at once, and they are at least three people, the leader suspects its own link.
+It then removes nobody and lets no deadline pass, for up to six minimum timeouts.
+
+A member that has returned a wrong sum adds no more chunks. The leader applies the rule of who helps in every round.
 """

@@ -10,4 +10,10 @@ metrics and page read those, and need no guards of their own. A founder's figure
 
 `judge.py` decides which statements about other members count, and enters faults. `state.py` has what all of them
 remember.
+
+A statement counts against another member only if it has a proof, if a founder makes it, or if two people make it within
+four rounds. The machines of one person are one witness, and a suspended contributor is none. Contributors' word never
+counts against a founder. An unconfirmed statement can count against its sender.
+
+If one contributor alone complains, the leader asks the other side, repeats the work or avoids the link.
 """
