@@ -9,7 +9,7 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --time=4:00:00
 #
-# These suit a node with one card. Delete them if you ask with --cpus-per-gpu, --mem-per-cpu or --mem-per-gpu.
+# These suit a node with one GPU. Delete them if you ask with --cpus-per-gpu, --mem-per-cpu or --mem-per-gpu.
 #SBATCH --cpus-per-task=4
 #SBATCH --mem=16G
 #

@@ -166,7 +166,7 @@ class Story:
         owner.process = None
         known = len(owner.steps(RUN))
         self.wait(lambda: len(owner.steps(RUN)) > known + 8, "steps without a driver")
-        self.wait(lambda: "nobody can join through its door" in " ".join(owner.run("status").split()), "its warning")
+        self.wait(lambda: "nobody can join with its public" in " ".join(owner.run("status").split()), "its warning")
         time.sleep(max(0.0, killed_at + away_s - time.monotonic()))
         printed = len(owner.said())
         owner.switch_on()

@@ -1,5 +1,5 @@
-# The labs for which labs.yaml is planned. Replace them by yours. The lines and the round trips are assumptions.
-# `time_share` is the share of the time for which its scheduler gives a lab the cards.
+# The labs for which labs.yaml is planned. Replace them by yours. The bandwidths and the round trips are assumptions.
+# `time_share` is the share of the time for which its scheduler gives a lab the GPUs.
 sites:
   - name: north
     up_mbps: 10000

@@ -1,5 +1,5 @@
-# Four labs with a box of eight cards each pre-train a model in the shape of Llama 3 8B, and none of them holds it.
-# Plan first, since the gain depends on the boxes, the lines and the queues:
+# Four labs with a node of eight GPUs each pre-train a model in the shape of Llama 3 8B, and none of them holds it.
+# Plan first, since the gain depends on the nodes, the bandwidth and the queues:
 #   tessera plan --config labs.yaml --participants labs.participants.yml
 # Then add your data.source and data.tokenizer. The cut and each lab's degrees of parallelism are the planner's.
 run_id: labs
@@ -9,7 +9,7 @@ model:
   mask_documents: true  # no attention across documents
 layout:
   replicas: 1  # every step is exact: the labs train what one large cluster would, apart from the codec's rounding
-  majority_cuts: true  # any three labs train while the fourth is queued. It needs one box at each lab
+  majority_cuts: true  # any three labs train while the fourth is queued. It needs one node at each lab
   max_model_share: 0.52  # over all cuts, in which each layer has two holders
 data:
   # source: /data/shards  # from `tessera tokenize`. Each lab names its own copy, which is checked to be the same
@@ -17,7 +17,7 @@ data:
   holdout: 0.001
 local:
   dtype: auto
-  activation_checkpointing: auto  # only what a card has no room for is recomputed
+  activation_checkpointing: auto  # only what a GPU has no room for is recomputed
 mesh:
   profile: wan  # 8 bits a value between the stages; codec.name=dense rounds nothing
   idle_limit_s: 600  # a job that waits longer for other labs requeues for the next full hour

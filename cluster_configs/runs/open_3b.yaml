@@ -1,4 +1,4 @@
-# A lab with eight cards, and homes with fibre, pre-train a model of 3 billion parameters. Plan first,
+# A lab with eight GPUs, and homes with fibre, pre-train a model of 3 billion parameters. Plan first,
 # since the gain, the layout and the averaging depend on the machines and on how long they stay:
 #   tessera plan --config open_3b.yaml --participants open_3b.participants.yml
 # Then add your data.source, data.tokenizer and bucket. open_small.yaml has the same design, and runs on one machine.
@@ -14,7 +14,7 @@ model:
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
 layout:
-  stages: 8  # one for each card of the lab
+  stages: 8  # one for each GPU of the lab
   layers_per_stage: [6, 13, 13, 13, 13, 13, 13, 12]  # the first stage also has the embedding
   replicas: 1  # the founders with a GPU. As contributors come, they move to the reserved stage. Each other stage
   # also gets two holders: founders without a GPU, which keep its state
@@ -35,7 +35,7 @@ public:
   # reward: The weights at the end, and your name in the model card
 local:  # for the lab's machines. A contributor's machine chooses the settings with which it fits
   dtype: auto
-  activation_checkpointing: auto  # only what a card has no room for is recomputed
+  activation_checkpointing: auto  # only what a GPU has no room for is recomputed
   compile: auto
   overrides: [{who: holders, threads: 2}]  # they compute a pass again when contributors disagree
 codec:

@@ -1,5 +1,5 @@
 # The machines for which open_8b.yaml is planned. Replace them by those that you expect. The mix is an assumption:
-# most cards have 12 or 16 GB, the median uplink is 50 Mbit/s, and three homes in ten have fibre. Cards and links are independent.
+# most GPUs have 12 or 16 GB, the median uplink is 50 Mbit/s, and three homes in ten have fibre. GPUs and links are independent.
 lab:
   up_mbps: 1000
   down_mbps: 1000

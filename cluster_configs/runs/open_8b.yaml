@@ -1,5 +1,5 @@
 # The design of open_3b.yaml for the same lab and crowd, with 8 billion parameters. It takes months, and homes need
-# 16 GB free on a card. Plan first, since the gain and the layout depend on the machines:
+# 16 GB free on a GPU. Plan first, since the gain and the layout depend on the machines:
 #   tessera plan --config open_8b.yaml --participants open_8b.participants.yml
 # Then add your data.source, data.tokenizer and bucket. open_small.yaml has the same design, and runs on one machine.
 run_id: open-8b
@@ -14,7 +14,7 @@ model:
   family: qwen3  # Llama's block with QK-norm, which bounds the attention logits
   mask_documents: true  # no attention across documents
 layout:
-  stages: 8  # one for each card of the lab
+  stages: 8  # one for each GPU of the lab
   layers_per_stage: [11, 16, 16, 16, 16, 15, 15, 15]  # the first stage also has the embedding
   replicas: 1  # the founders with a GPU. As contributors come, they move to the reserved stage. Each other stage
   # also gets two holders: founders without a GPU, which keep its state
@@ -35,7 +35,7 @@ public:
   # reward: The weights at the end, and your name in the model card
 local:
   dtype: auto
-  activation_checkpointing: auto  # only what a card has no room for is recomputed
+  activation_checkpointing: auto  # only what a GPU has no room for is recomputed
   compile: auto
   overrides: [{who: holders, threads: 8}]  # they compute a pass again when contributors disagree
 codec:

@@ -160,7 +160,7 @@ def _lab_notes(plan: RunPlan, founders: Founders) -> Iterator[str]:
     homes = [plan.participants[number] for number in plan.best.members if not plan.participants[number].lab]
     slowest = min(map(link_mbps, homes), default=math.inf)
     if slowest < plan.config.public.min_up_mbps:
-        yield f"The door would refuse some of these contributors. It needs public.min_up_mbps={math.floor(slowest)}."
+        yield f"The run would refuse some of these contributors. It needs public.min_up_mbps={math.floor(slowest)}."
     weakest = min(map(peak_tflops, homes), default=math.inf)
     if weakest < plan.config.public.min_tflops:
-        yield f"The door would refuse some of their GPUs. It needs public.min_tflops={math.floor(weakest)}."
+        yield f"The run would refuse some of their GPUs. It needs public.min_tflops={math.floor(weakest)}."

@@ -195,7 +195,7 @@ class PauseReason(enum.Enum):
     """No reachable member holds the parameters of some stage."""
     OWN_LINK = "own link"
     """Nearly all contributors have fallen silent at once."""
-    NO_CARD = "no card"
+    NO_CARD = "no GPU"
     """A stage has only holders, and is too large for their processors."""
     NO_CORPUS = "no corpus"
     NO_ROUTE = "no route"

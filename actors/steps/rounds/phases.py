@@ -235,7 +235,7 @@ class BaseWorkPhase(Phase, ABC):
             slot.pause(PauseReason.NO_ROUTE, "members cannot reach each other, so no route passes through all stages")
             return self.name
         if stages := ", ".join(map(str, self._awaited_stages())):
-            slot.pause(PauseReason.NO_CARD, f"stage {stages} has no card, and is too large for its holders' processors")
+            slot.pause(PauseReason.NO_CARD, f"stage {stages} has no GPU, and is too large for its holders' processors")
             context.timeouts.after(context.now, ("start",), context.setup.min_timeout_s, "")
             return self.name
         slot.resume()

@@ -73,8 +73,8 @@ class FaultRule:
 
 
 _LINK = "Check the machine's connection, and that it does not sleep or restart"
-_LOAD = "Check whether other programs use its card or its connection"
-_CARD = "Check the card's cooling and clock rates, and that Tessera is unchanged"
+_LOAD = "Check whether other programs use its GPU or its connection"
+_CARD = "Check the GPU's cooling and clock rates, and that Tessera is unchanged"
 _PROGRAM = "Check that the machine runs an unchanged release of Tessera"
 _FIREWALL = "Check the machine's firewall and router, and that Tessera is unchanged"
 

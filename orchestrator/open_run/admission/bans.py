@@ -93,4 +93,4 @@ class BanList:
         if name_error(word):
             return "", "bans nobody, since it is neither an account nor a name"
         self.names.add(word)
-        return "", "matches no account that this door has admitted. It refuses that name from now on"
+        return "", "matches no account that this site has admitted. It refuses that name from now on"

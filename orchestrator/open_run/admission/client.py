@@ -57,7 +57,7 @@ def exchange_over_tcp(door: str, request: bytes, padding: int) -> bytes:
             first = _read(connection, 1, deadline)
         length = int.from_bytes(first + _read(connection, 3, deadline), "big")
         if length > MAX_ANSWER_BYTES:
-            raise ValueError("what answers there is no door")
+            raise ValueError("what answers there is no admission server")
         return _read(connection, length, deadline)
 
 
@@ -142,4 +142,4 @@ def _cause(error: Exception) -> str:
         return "no answer"
     if isinstance(error, OSError):
         return error.strerror or str(error)
-    return str(error) if type(error) is ValueError else "what answers there is no door"
+    return str(error) if type(error) is ValueError else "what answers there is no admission server"

@@ -132,4 +132,4 @@ class DoorPort(ListenerThread):
     def _refuse(self, reason: str) -> None:
         self.refused[reason] += 1
         if self.refused[reason].bit_count() == 1:
-            log.info("The door has given no answer %d times, because %s", self.refused[reason], reason)
+            log.info("The admission server has given no answer %d times, because %s", self.refused[reason], reason)

@@ -70,8 +70,8 @@ def founder_warnings(config: RunConfig, doors: Sequence[str]) -> list[str]:
     if not all(map(is_private, hosts)):
         return []
     return [
-        f"The door is public, but the founders have the private address {hosts[0]}, so contributors may not reach "
-        "them. Forward their ports, and name the public address in mesh.advertise or in the invitation."
+        f"The admission server is public, but the founders have the private address {hosts[0]}, so contributors "
+        "may not reach them. Forward their ports, and name the public address in mesh.advertise or in the invitation."
     ]
 
 

@@ -140,8 +140,8 @@ class DoorService:
                 self._port = stack.enter_context(DoorPort(host, port, self._respond))
             except OSError as error:
                 raise ConfigError(
-                    f"The door cannot listen at {join_address(host, port)}: {error.strerror or error}. Choose another "
-                    "address with public.listen."
+                    f"The admission server cannot listen at {join_address(host, port)}: {error.strerror or error}. "
+                    "Choose another address with public.listen."
                 ) from None
             if self._owner is not None:
                 self._announce(host, self._port.port)
@@ -208,7 +208,7 @@ class DoorService:
             with self._lock:
                 self._note_bans(status, revoked)
         except OSError as error:
-            log.warning("The door cannot keep its bans: %s", error)
+            log.warning("The admission server cannot keep its bans: %s", error)
         with self._lock:
             self._status = status
             if self._door is not None and self._seating is not None:
@@ -285,7 +285,7 @@ class DoorService:
                 self._files.save(self._door.state)
                 self._door.changed = False
             except OSError as error:
-                log.warning("The door cannot save its queue: %s", error)
+                log.warning("The admission server cannot save its queue: %s", error)
 
     # Requests
 

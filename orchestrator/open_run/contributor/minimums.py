@@ -41,7 +41,11 @@ class Machine:
         """Says it to its owner."""
         memory = size(max(self.free.gpus, default=self.free.machine))
         speed = f"{self.tflops:.3g} TFLOP/s"
-        uplink = f"an uplink of {_mbps(self.up_mbps)}" if self.up_mbps else "an uplink that no door had time to measure"
+        uplink = (
+            f"an uplink of {_mbps(self.up_mbps)}"
+            if self.up_mbps
+            else "an uplink that no admission server had time to measure"
+        )
         if self.up_mbps and self.down_mbps:
             uplink += f" with a downlink of {_mbps(self.down_mbps)}"
         return f"This machine has {speed} ({self.device}), {memory} free, and {uplink}."

@@ -222,7 +222,7 @@ class ContributorRole:
         failures = self._attempts.failures
         if failures:
             pause_s = RETRY_S * 2**failures / 4 if failures < MAX_FAILURES else SERVICE_PAUSE_S
-            self._waiting.wait("it is out of the run for now, and will ask the door again", pause_s)
+            self._waiting.wait("it is out of the run for now, and will queue again", pause_s)
         allowance = Allowance(limits_config(self._own_settings).limits, self._folder)
         while True:
             self._waiting.until_allowed(allowance)
@@ -231,7 +231,9 @@ class ContributorRole:
                 break
         ticket = Ticket.decode(answer.ticket)
         if MachineName.parse(ticket.name) is None or ticket.run_id != self._client.line.run_id:
-            raise ConfigError("The door has sent a ticket for something else than this line. Tell the run's owner.")
+            raise ConfigError(
+                "The admission server has sent a ticket for something else than this line. Tell the run's owner."
+            )
         _delete_earlier_starts(self._folder, ticket, answer.start, self._attempts.start)
         if answer.start != self._attempts.start:
             self._store(Attempts(answer.start))
@@ -252,7 +254,7 @@ class ContributorRole:
                 (self._folder / DISMISSED).touch()
 
         try:
-            with self._system.repeating(ask_for_news, NEWS_S, "news of the door"):
+            with self._system.repeating(ask_for_news, NEWS_S, "news of the admission server"):
                 yield
         except (ValueError, OSError) as error:  # such as a port that another program has taken meanwhile
             self._fail(str(error))

@@ -80,7 +80,7 @@ def progress_line(run: Summary) -> str:
         guests = "" if stage.reserved else f" + {stage.contributors} from outside"
         parts.append(f"stage {number}: {stage.founders} of the lab{guests}")
     if run.joining.queue:
-        parts.append(f"{run.joining.queue} at the door")
+        parts.append(f"{run.joining.queue} in the queue")
     if run.state != "training":
         parts.append(run.state)
     return " | ".join(parts)
@@ -204,9 +204,7 @@ class _Demo:
     def _invite_user(self, line: str) -> None:
         (self._scratch / VISITOR).mkdir()
         self._say(f"\nThe public page: {self._url}")
-        self._say(
-            f"{' and '.join(STRANGERS)} come through the door now. To join them, paste this into a second terminal:"
-        )
+        self._say(f"{' and '.join(STRANGERS)} arrive now. To join them, paste this into a second terminal:")
         self._say(f"\n{visitor_line(line, self._scratch)}\n")
 
     def _show_result(self, seconds: float, written: str) -> None:

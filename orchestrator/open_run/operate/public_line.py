@@ -53,8 +53,8 @@ def _verdict(files: OwnerFiles, line: PublicLine) -> list[str]:
     is_open = preflight.is_listening([note.address] if note.machine == socket.gethostname() else line.doors)
     if not is_open:
         obstacles.append(
-            "The door is shut, since the run is stopped or has lost its driver. The command that has started the run "
-            "opens it again, and those who use the line wait until then."
+            "The admission server is closed, since the run is stopped or has lost its driver. The command that has "
+            "started the run opens it again, and those who use the line wait until then."
         )
     warnings = [*obstacles, *note.warnings]
     warnings += preflight.site_warnings(note.page, is_written=is_open, run_id=line.run_id)

@@ -32,7 +32,7 @@ _PLOT = """\
 <path d="M{{ x(sent) }} {{ top }}V{{ bottom }}" stroke="#e5e5e5"/>
 <text x="{{ x(sent) }}" y="{{ bottom + 18 }}" text-anchor="middle">{{ size(sent) }}</text>
 {% endfor %}
-<text x="{{ (left + right) // 2 }}" y="{{ bottom + 38 }}" text-anchor="middle">bytes a token, at the run's size</text>
+<text x="{{ (left + right) // 2 }}" y="{{ bottom + 38 }}" text-anchor="middle">bytes per token, at the run's size</text>
 <text transform="translate(18 {{ (top + bottom) // 2 }}) rotate(-90)" text-anchor="middle">
 tokens for the control's loss</text>
 {% for legend, sent, factor in points %}
@@ -53,7 +53,14 @@ def comparison_table(results: Results) -> Table:
     name = Column("candidate", overflow="fold")
     tokens = Column("tokens for the\ncontrol's loss", no_wrap=True)
     table = Table(
-        name, "bytes\na token", "rate", "loss", tokens, Column("worth", max_width=14), box=None, pad_edge=False
+        name,
+        "bytes\nper token",
+        "rate",
+        "loss",
+        tokens,
+        Column("effective\nsize", max_width=14),
+        box=None,
+        pad_edge=False,
     )
     for row in results.compared:
         loss = "diverged" if row.whole.loss is None else f"{row.whole.loss:.3f}"

@@ -51,7 +51,7 @@ _PLOT = """\
 
 def loss_table(results: Results) -> Table:
     """Return a row for each training."""
-    table = Table("training", "size", "loss", "worth", box=None, pad_edge=False)
+    table = Table("training", "size", "loss", "effective size", box=None, pad_edge=False)
     for trained in results.trainings:
         loss = "diverged" if trained.loss is None else f"{trained.loss:.3f}"
         worth = worth_with_range(results, trained) if trained in results.judged else ""

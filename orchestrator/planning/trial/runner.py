@@ -131,9 +131,9 @@ def _caveats(candidates: Sequence[Candidate], results: Results) -> Iterator[str]
             yield f"For {row.label}, the best rate is at the edge of the search, so another one may be better."
     for trained in results.judged:
         if trained.role is Role.FROZEN and (worth := results.worth(trained)):
-            yield f"With early stages frozen, the worth is {worth}. It should be about {1 / scale.stages:.2f}."
+            yield f"With early stages frozen, the effective size is {worth}. It should be about {1 / scale.stages:.2f}."
     if results.doubt and results.doubt != results.sentence:
-        yield f"No worth can be read. {results.doubt}"
+        yield f"No effective size can be read. {results.doubt}"
 
 
 def _replicas_line(config: RunConfig, scale: Scale) -> str:

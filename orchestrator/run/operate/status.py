@@ -158,7 +158,7 @@ def missing_without_driver(config: RunConfig, seconds: float) -> str:
     if config.site.returns:
         return f"{text}."
     losses = {
-        "nobody can join through its door": bool(config.layout.reserved_stages),
+        "nobody can join with its public line": bool(config.layout.reserved_stages),
         "the public page is not updated": bool(config.public.page),
         "no evaluation runs": bool(config.telemetry.eval_tasks),
         "no trustee here answers for a rollback": config.checkpoint.is_sealed,
@@ -172,7 +172,7 @@ def missing_without_driver(config: RunConfig, seconds: float) -> str:
         text += f", but {missing[0]}"
     if not command_settings(config):
         return f"{text}."
-    return f"{text}. Run the line that started it again: it attaches, and no step is lost."
+    return f"{text}. Run the command that started it again: it attaches, and no step is lost."
 
 
 def _status(connection: RunConnection) -> MeshStatus:

@@ -95,7 +95,7 @@ def test_a_driver_that_does_not_take_over_leaves_the_run_as_it_is(note, tmp_path
 def test_the_status_says_what_is_missing_and_how_it_comes_back():
     settings = ["layout.stages=2", "layout.reserved_stages=[-1]", "public.page=page", "telemetry.wandb=disabled"]
     said = missing_without_driver(load(None, settings), 130.0)
-    assert "no driver for 2 min" in said and "its door, and the public page is not updated. Run the line" in said
+    assert "no driver for 2 min" in said and "public line, and the public page is not updated. Run the command" in said
 
 
 @pytest.mark.parametrize(

@@ -209,7 +209,7 @@ def test_a_large_stage_without_cards_commits_what_it_has_and_waits_for_one():
         world.fault("kill", node)
     assert workers(world.next_round()) == {"s1r0", "s1r1"}
     world.run(30.0)
-    assert "has no card" in world.told("paused")[-1]
+    assert "has no GPU" in world.told("paused")[-1]
     world.contribute(1)
     assert workers(world.next_round()) == {"c4", "s1r0", "s1r1"}
 

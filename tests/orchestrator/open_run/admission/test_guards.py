@@ -187,7 +187,7 @@ def test_anybody_can_contribute_only_while_the_door_is_open(capsys):
         assert OwnerFiles(owner_folder("lab")).note().warnings == ()
     print_public_line("lab", "")
     told = capsys.readouterr().err
-    assert "door is shut" in told and "Anybody" not in told
+    assert "admission server is closed" in told and "Anybody" not in told
 
 
 def test_private_founders_behind_a_public_door_are_named():
