@@ -28,10 +28,10 @@ from orchestrator.club.network.port import bound_host, with_port
 from orchestrator.club.people.governance import Governance, new_host_warning
 from orchestrator.club.system import SYSTEM, System
 from orchestrator.config.given import from_argument
+from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.run_settings import SOURCE
 from orchestrator.run.participants.tickets import HOSTED, Ticket
 

@@ -10,7 +10,7 @@ from actors.transport.security.vouchers import Voucher
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.stored_state import standing_of
-from orchestrator.run.participants.invitations import RunData
+from orchestrator.config.roster import RunData
 from orchestrator.run.participants.tickets import HOSTED, Ticket
 
 

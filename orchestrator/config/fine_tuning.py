@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from orchestrator.config.given import Given
+from orchestrator.config.roster import invited_roster
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.started_model import ROSTER
 from orchestrator.data.config import EXAMPLE_ORDINARY
-from orchestrator.migrations.former_invitations import is_former_roster
+from orchestrator.migrations.rosters import has_former_defaults
 from sharding.architecture import ALL_LINEAR
 
 # Usual peak learning rates. The default of a training run from scratch would erase what the model knows.
@@ -33,8 +33,8 @@ LESSON: Given = {
 
 def tuning_defaults(config: RunConfig, given: Given) -> Given:
     """Return the defaults for training a pretrained model. `config` has the settings `given`, and the model's own."""
-    site = config.site
-    if not site.trains or (site.is_invited and is_former_roster(site.folder.expanduser() / ROSTER)):
+    roster = invited_roster(config)
+    if not config.site.trains or (roster and has_former_defaults(roster.version)):
         return {}
     size = MICROBATCH_SIZE * config.local.data_parallel
     defaults: Given = {"train.seq_len": "auto", "train.num_microbatches": max(MICROBATCHES, config.layout.replicas)}

@@ -37,16 +37,16 @@ from orchestrator.config.job_files import upload_warnings
 from orchestrator.config.option_values import needs_quotes
 from orchestrator.config.pretrained import check_generic, with_pretrained
 from orchestrator.config.resolution import check_decided, check_filled, is_auto, resolved, resolved_early, values_by_key
+from orchestrator.config.roster import invited_roster
 from orchestrator.config.rotary import with_stretched_positions
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import sections, user_settings
 from orchestrator.config.sources import displaced, from_arguments, merged, with_whole_values
-from orchestrator.config.started_model import ROSTER
 from orchestrator.config.validation import typed, validated
 from orchestrator.config.written_values import written_paths
 from orchestrator.environment.output.shareable import shareable
-from orchestrator.migrations.former_invitations import former_defaults, is_former_roster
 from orchestrator.migrations.old_settings import OldSettings
+from orchestrator.migrations.rosters import former_defaults, has_former_defaults
 from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.telemetry.config import wandb_defaults
@@ -240,7 +240,7 @@ def _composed(given: Given) -> RunConfig:
         given = continued
         config = typed(sizes | continued)
     config = _with_default_length(with_stretched_positions(with_pretrained(config, given), given), given)
-    if config.site.is_invited and is_former_roster(config.site.folder.expanduser() / ROSTER):
+    if (roster := invited_roster(config)) and has_former_defaults(roster.version):
         former = former_defaults(config.model, config.mesh.profile, given)
         if former.keys() - given.keys():
             return _composed(former | given)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +11,10 @@ import yaml
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.config.given import Given
+from orchestrator.config.roster import invited_settings
 from orchestrator.config.run_config import RunConfig
 from sharding.config import NO_OWN_BLOCK, ModelConfig
 
-ROSTER = "roster.json"
-"""The roster's file in the folder of an invitation."""
 CHOSEN = (
     "preset",
     "implementation",
@@ -35,30 +33,18 @@ CHOSEN = (
 """Settings that do not follow from the model's files."""
 
 
-def roster_entries(model: ModelConfig) -> dict[str, Any]:
+def pretrained_settings(model: ModelConfig) -> Given:
     """Return what a roster says about a pretrained model: sizes and hashes, and never where it is."""
-    return {"model": _decided(dataclasses.asdict(model))} if model.is_pretrained else {}
+    return _decided(dataclasses.asdict(model)) if model.is_pretrained else {}
 
 
 def invited_model(config: RunConfig) -> Given:
     """Return the settings of the model in the config's invitation; none if it has none."""
-    if not config.site.has_roster:
-        return {}
-    try:
-        roster = json.loads((config.site.folder.expanduser() / ROSTER).read_bytes())
-        found = {key: roster["model"][key] for key in _decided({}) if key in roster["model"]}
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):  # a damaged roster is reported later
+    settings = invited_settings(config)
+    found = {key: settings[key] for key in _decided({}) if key in settings}
+    if not found:
         return {}
     return found | {"model.revision": found.get("model.revision") or config.model.revision}
-
-
-def invited_sizes(config: RunConfig) -> dict[str, float]:
-    """Return what the data have decided, by the config's invitation. Early releases and damaged rosters say nothing."""
-    try:
-        sizes = json.loads((config.site.folder.expanduser() / ROSTER).read_bytes())["sizes"]
-        return {name: float(value) for name, value in sizes.items()}
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        return {}
 
 
 def resumed_model(config: RunConfig) -> Given:

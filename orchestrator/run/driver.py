@@ -81,7 +81,6 @@ from orchestrator.run.local.run_claim import claim_name, claimed_run
 from orchestrator.run.mirror.collecting import collect_before_start, collect_checkpoints
 from orchestrator.run.monitoring.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
 from orchestrator.run.monitoring.scenario import DriverFaults, ScheduledChurn
-from orchestrator.run.participants.invitations import first_participants
 from orchestrator.run.participants.launcher import (
     LaunchedParticipant,
     RunIdTakenError,
@@ -104,6 +103,7 @@ from orchestrator.run.participants.report import (
     show_report,
     show_scores,
 )
+from orchestrator.run.participants.site_tickets import first_participants
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.preparation.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.preparation.resolve import resolve_config

@@ -8,7 +8,7 @@ from typing import Any
 
 from fsspec.implementations.memory import MemoryFileSystem
 
-from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committed_view import Voter, founding_text
 from actors.transport.security.identity import Owner
 from checkpoint.catalog import newest_good
 from checkpoint.config import CheckpointConfig
@@ -17,7 +17,7 @@ from orchestrator.artifacts.trustee.key_folder import KeyFolder
 from orchestrator.artifacts.trustee.rules import Policy
 from orchestrator.artifacts.trustee.service import Trustee
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
-from orchestrator.telemetry.ledger.genesis import Genesis, founding_text, settings_hash
+from orchestrator.telemetry.ledger.genesis import Genesis, settings_hash
 from orchestrator.testing.stub_crypto import StubCrypto
 from sharding.config import ModelConfig
 from tests.integration.helpers import spec

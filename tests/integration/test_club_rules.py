@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from actors.steps.consensus.committed_view import founding_text
 from benchmarks import years
 from checkpoint.format.holdings import Holding
 from checkpoint.format.seal import key_name
@@ -29,7 +30,7 @@ from orchestrator.club.people import routine
 from orchestrator.club.people.governance import RESTORED, Governance
 from orchestrator.club.people.leaving import leave_for_good
 from orchestrator.config.run_config import ConfigError
-from orchestrator.telemetry.ledger.genesis import Genesis, founding_text
+from orchestrator.telemetry.ledger.genesis import Genesis
 from tests.integration.club_world import (
     admit,
     approve,

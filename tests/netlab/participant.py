@@ -24,7 +24,7 @@ from actors.participant import process, process_lifetime
 from actors.participant.process import ParticipantProcess
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.config.loading import load
-from orchestrator.run.participants.invitations import invited_specs, read_invitation
+from orchestrator.run.participants.site_tickets import checked_roster, site_specs
 from orchestrator.run.preparation.resolve import resolve_config
 from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 from tests.worlds.runtime.numpy_shards import NumpyShardGroup
@@ -53,8 +53,8 @@ def small_spec(command: str) -> tuple[ParticipantSpec, list[str]]:
     """Return the spec of this site's participant, with a small model, and the addresses in the invitation."""
     options = parse_arguments(shlex.split(command)[1:])
     config = resolve_config(load(options.config, options.set))
-    _, members = read_invitation(config)
-    (invited,) = invited_specs(config, members)
+    members = checked_roster(config).members
+    (invited,) = site_specs(config)
     base = base_spec(config.layout.stages, config.layout.replicas, steps=config.train.steps, local_snapshot_interval=0)
     spec = dataclasses.replace(
         base,

@@ -20,7 +20,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
-from orchestrator.run.participants.invitations import invited_specs, read_invitation
+from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_config
 from tessera.own_parts import prepared
@@ -63,7 +63,7 @@ def log_in(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def job_spec(home: Path) -> ParticipantSpec:
     """Return the participant that the job of the lab which is logged in would start."""
     config = resolve_config(job_config(home))
-    (spec,) = invited_specs(config, read_invitation(config)[1])
+    (spec,) = site_specs(config)
     return spec
 
 

@@ -18,7 +18,7 @@ from orchestrator.artifacts.trustee.rules import Policy
 from orchestrator.artifacts.trustee.service import Trustee
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.log.head import current_notice
-from orchestrator.run.participants.invitations import invited_specs, read_invitation
+from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.preparation.resolve import resolve_config
 from tests.orchestrator.club.homes import Homes
 from tests.releases import clubs, labs, switched_labs
@@ -39,7 +39,7 @@ def in_place(monkeypatch):
 
 def specs_of(config):
     config = resolve_config(config)
-    return invited_specs(config, read_invitation(config)[1])
+    return site_specs(config)
 
 
 def club_specs(homes):

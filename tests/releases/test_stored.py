@@ -36,9 +36,8 @@ from orchestrator.environment.installation.versions import VERSION
 from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.joining.ticket_config import joining_config, prepare
-from orchestrator.run.participants.founding import genesis_of
-from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.run_settings import flat
+from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_config
@@ -174,7 +173,7 @@ def test_format_1_resumes_only_with_its_trained_tokenizer(release: Path, line_en
 
 def test_the_invitation_starts_the_same_participants(release: Path) -> None:
     config = resolved("mesh.invitation_dir=invitation")
-    specs = invited_specs(config, read_invitation(config)[1])
+    specs = site_specs(config)
     assert [(spec.run_id, spec.name) for spec in specs] == [("fixture", "rapid-goose"), ("fixture", "calm-kestrel")]
     one, other = (Identity.load_or_create(Path(spec.folder)) for spec in specs)
     assert RunCrypto(one, "fixture").certified(other.peer_id, RunCrypto(other, "fixture").credential)
@@ -184,14 +183,13 @@ def test_the_invitation_starts_the_same_participants(release: Path) -> None:
 def test_invitation_and_ticket_give_the_settings_that_the_release_has_signed(release: Path) -> None:
     signed = Genesis.from_dict(json.loads((release / "decisions.jsonl").read_text().splitlines()[0])["genesis"])
     config = resolved("mesh.invitation_dir=invitation")
-    members = read_invitation(config)[1]
-    genesis = genesis_of(config, members, *read_founding(config, members))
+    genesis = site_genesis(config)
     genesis.check()
     assert genesis.config_hash == signed.config_hash
     ticket = Ticket.decode((release / "ticket.txt").read_text())
     guest = resolve_config(joining_config(ticket, prepare(ticket), []))
     assert config_hash(guest) == signed.config_hash
-    (spec,) = invited_specs(guest, read_invitation(guest)[1])
+    (spec,) = site_specs(guest)
     host, joined = (Identity.load_or_create(Path(path)) for path in ("invitation/rapid-goose", spec.folder))
     assert RunCrypto(host, "fixture").certified(joined.peer_id, RunCrypto(joined, "fixture").credential)
     with pytest.raises(ConfigError, match=r"would change layout\.threads on this machine"):

@@ -20,8 +20,8 @@ from actors.steps.shared.events import StateRestored
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from orchestrator.cli.main import main
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
-from orchestrator.run.participants.invitations import invited_specs, read_invitation
 from orchestrator.run.participants.report import continues_report
+from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.sections import Sections
@@ -45,7 +45,7 @@ def lab(tmp_path, monkeypatch):
 
 def founders():
     config = configured(INVITED)
-    return invited_specs(config, read_invitation(config)[1])
+    return site_specs(config)
 
 
 def test_the_page_the_decisions_and_the_store_are_verified(capsys):

@@ -20,7 +20,7 @@ from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.switching.cuts import approved_plan, labs_of, with_own_seats
-from orchestrator.run.participants.invitations import invited_specs, read_invitation
+from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.preparation.resolve import resolve_config
 from tests.releases.labs import HOST, LABS, job_config, log_in, site_folder
 from tests.releases.switched_labs import HASHES, LOSSES, SEATS, STOPPED_AFTER, SWITCHED_AFTER, unpack_switched_labs
@@ -46,7 +46,7 @@ def second_cut(homes, monkeypatch):
         log_in(homes[lab], monkeypatch)
         notice = ClubFolder.at(site_folder(homes[lab])).notice
         config = resolve_config(with_own_seats(job_config(homes[lab]), notice, lab))
-        specs += invited_specs(config, read_invitation(config)[1])
+        specs += site_specs(config)
     return sorted(specs, key=lambda spec: spec.stage.index)
 
 

@@ -338,3 +338,9 @@ def _limits(most: int, liars: int, invited: set[str]) -> Iterator[tuple[int, int
                 yield count, limit, unlimited
     for count in counts:  # a group can block decisions, but not make them
         yield count, _quorum_of(count, liars) - 1, invited
+
+
+def founding_text(run_id: str, members: Iterable[Voter]) -> bytes:
+    """Return what the owner signs: the participants with which a run begins."""
+    lines = [f"{voter.peer_id} {voter.stage} {voter.name}" for voter in CommittedView.first(members).members]
+    return "\n".join(["tessera/members/1", run_id, *lines]).encode()

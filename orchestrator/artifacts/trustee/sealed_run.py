@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import shlex
 from collections.abc import Iterator
@@ -37,8 +36,8 @@ from orchestrator.artifacts.trustee.rules import Policy
 from orchestrator.artifacts.trustee.service import Trustee, answering
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
 from orchestrator.config.loading import config_hash
+from orchestrator.config.roster import ROSTER, Sealing, read_roster
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import ROSTER
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.telemetry.ledger.genesis import Genesis
 
@@ -63,7 +62,7 @@ def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
             settings = replace(settings, threshold=kept)
     if not settings.is_sealed:
         return replace(config, checkpoint=replace(settings, owner="", training="", resume_manifest=""))
-    keys = _own_keys(settings) if config.site.starts_all else _invited(config)
+    keys = _own_keys(settings) if config.site.starts_all else _invited(config).keys
     if unknown := [name for name in settings.trustees if "." not in name and name not in keys]:
         raise ConfigError(f"checkpoint.trustees: the invitation was made without {unknown[0]}. Invite again.")
     trustees = [keys.get(entry, entry) for entry in settings.trustees]
@@ -81,8 +80,10 @@ def _sealed_by_default(config: RunConfig, resumed: Manifest | None) -> Checkpoin
     if not (config.site.trains and settings.url):
         return settings
     if not config.site.starts_all:  # all sites have to agree, so the invitation decides
-        roster = _roster(config)
-        return replace(settings, trustees=roster.get("trustees", []), threshold=roster.get("threshold", 0))
+        sealing = _sealing(config.site.folder)
+        if sealing is None:
+            return replace(settings, threshold=0)
+        return replace(settings, trustees=list(sealing.trustees or [OWNER]), threshold=sealing.threshold)
     # An earlier release has begun it plain, perhaps on machines that would lose a key.
     stays_plain = resumed is not None and saved_settings(resumed).get("layout", {}).get("reserved_stages")
     return replace(settings, trustees=[OWNER]) if config.layout.reserved_stages and not stays_plain else settings
@@ -93,7 +94,7 @@ def sealed_for_sites(config: RunConfig, folder: Path) -> RunConfig:
 
     Sites may still have the roster of an earlier, plain invitation in this folder. That run stays plain.
     """
-    is_plain = (folder / ROSTER).exists() and not _sealed_entry(folder)
+    is_plain = (folder / ROSTER).exists() and _sealing(folder) is None
     if config.checkpoint.is_sealed or is_plain:
         return config
     return replace(config, checkpoint=replace(config.checkpoint, trustees=[OWNER]))
@@ -138,7 +139,8 @@ def owner_key(settings: CheckpointConfig) -> KeyFolder:
 def owner_of(config: RunConfig) -> str:
     """Return the public key of the run's owner; empty if there is none yet."""
     if not config.site.starts_all:
-        return str(_roster(config).get("keys", {}).get(OWNER, ""))
+        sealing = _sealing(config.site.folder)
+        return sealing.keys.get(OWNER, "") if sealing else ""
     return own_public_key()
 
 
@@ -150,31 +152,20 @@ def invitation_entries(config: RunConfig, authority: bytes) -> dict[str, Any]:
     return {"sealed": {"keys": _own_keys(config.checkpoint), "endorsement": endorsement.hex()}}
 
 
-def _roster(config: RunConfig) -> dict[str, Any]:
-    return _sealed_entry(config.site.folder)
+def _sealing(folder: Path) -> Sealing | None:
+    with contextlib.suppress(ConfigError):  # the start verifies the roster, and says what is wrong with it
+        return read_roster(folder, verify=False).sealed
+    return None
 
 
-def _sealed_entry(folder: Path) -> dict[str, Any]:
-    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-        found = json.loads((folder / ROSTER).read_bytes())["sealed"]
-        keys = {name: str(PublicKey.parse(key)) for name, key in found["keys"].items()}
-        return {
-            "keys": keys,
-            "endorsement": bytes.fromhex(found["endorsement"]),
-            "trustees": [str(one) for one in found.get("trustees", [OWNER])],  # as the shipped configs had it
-            "threshold": int(found.get("threshold", 0)),
-        }
-    return {}
-
-
-def _invited(config: RunConfig) -> dict[str, str]:
-    keys: dict[str, str] = _roster(config).get("keys", {})
-    if OWNER not in keys:
+def _invited(config: RunConfig) -> Sealing:
+    sealing = _sealing(config.site.folder)
+    if sealing is None or OWNER not in sealing.keys:
         raise ConfigError(
             f"This run is sealed, but {config.site.folder} was made without checkpoint.trustees. Its owner has to "
             "invite again with that setting."
         )
-    return keys
+    return sealing
 
 
 def _stores(settings: CheckpointConfig) -> list[str]:
@@ -188,7 +179,7 @@ def announce(config: RunConfig, genesis: Genesis | None) -> None:
     if config.site.starts_all:
         endorsement = owner_key(config.checkpoint).key.sign(endorsement_text(genesis.run_id, genesis.authority))
     else:
-        endorsement = _roster(config)["endorsement"]
+        endorsement = bytes.fromhex(_invited(config).endorsement)
     for url in _stores(config.checkpoint):
         try:
             store = Store.open(url)

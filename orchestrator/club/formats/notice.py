@@ -34,10 +34,10 @@ from checkpoint.storage.s3 import S3Service
 from orchestrator.club.formats.charters import obeys
 from orchestrator.club.formats.labs import AUTOMATIC, LabsPlan, SignedCut
 from orchestrator.club.formats.versions import Phase, Version, VersionState, version_of
+from orchestrator.config.roster import Roster, RunData, sealing_in
 from orchestrator.config.run_config import ConfigError
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.planning.offers import Offer
-from orchestrator.run.participants.invitations import RunData, write_roster
 
 SIGNED = b"tessera/notice/1\n"
 LEVEL_OF_FIRST_NOTICES = 11
@@ -446,5 +446,5 @@ def store_notice(folder: Path, signed: bytes) -> None:
 
 
 def write_founders(folder: Path, notice: Notice) -> None:
-    """Write the roster from which a founder's site starts. Raises OSError."""
-    write_roster(folder, notice.run_id, notice.data, notice.founders, notice.founding, sealed=notice.sealed)
+    """Write the roster from which a founder's site starts. Raises ValueError, OSError."""
+    Roster(notice.run_id, notice.founders, notice.founding, notice.data, sealed=sealing_in(notice.sealed)).write(folder)

@@ -7,6 +7,7 @@ import json
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
+from actors.steps.consensus.committed_view import founding_text
 from actors.transport.security.identity import authority_id, is_signed
 from checkpoint.admissions import spans_of
 from checkpoint.sealing.charter import Charter, Seat
@@ -20,8 +21,8 @@ from orchestrator.club.formats.notice import CutStart, Notice
 from orchestrator.club.log.changes import CutAnew, SignCuts, SwitchCut
 from orchestrator.club.log.run_rules import commit_of
 from orchestrator.club.log.state import ClubState, signed_notice
-from orchestrator.run.participants.founding import voters_of
-from orchestrator.telemetry.ledger.genesis import fingerprint, founding_text
+from orchestrator.config.roster import voters_of
+from orchestrator.telemetry.ledger.genesis import fingerprint
 
 OF_A_START = ("checkpoint.resume_", "checkpoint.resumed_", "checkpoint.first_", "checkpoint.held_out")
 """The beginnings of the keys of the only settings that a switch may name."""

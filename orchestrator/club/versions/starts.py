@@ -34,6 +34,7 @@ from orchestrator.club.trustees.choice import hosted_trustees
 from orchestrator.club.versions.fallback import serving_after, signed_lists
 from orchestrator.club.versions.room import lack_of_room
 from orchestrator.config.checks import check
+from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import RunConfig
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.planning.fitting import choice_sentence
@@ -41,7 +42,6 @@ from orchestrator.planning.offers import Shortfall, chosen_cut
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared_service, shared_url
-from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.site_shares import held_before
 from orchestrator.run.preparation.resolve import resolve_data
@@ -234,7 +234,7 @@ class Gathering:
             settings |= {f"checkpoint.{name}": getattr(store, name) for name in RULES}
         if store.is_sealed and not store.keepers:
             settings |= {key: shared_url(url) for key, url in ((URL, store.url), (RESUME, store.resume)) if url}
-        data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
+        data = RunData.of(config)
         notice = Notice(
             config.run_id,
             self.number,

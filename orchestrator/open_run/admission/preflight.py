@@ -28,7 +28,7 @@ from orchestrator.environment.output.shareable import shareable
 from orchestrator.open_run.public_page.folder import INDEX, UPDATED, ForeignPageError, PageFolder, readers_url
 from orchestrator.open_run.public_page.health import read_summary
 from orchestrator.open_run.public_page.offered_wheel import NO_INSTALL, OWN_CODE, WITHHELD, offered_wheel
-from orchestrator.run.participants.invitations import read_invitation
+from orchestrator.run.participants.site_tickets import checked_roster
 
 TIMEOUT_S = 5.0
 MAX_PAGE_BYTES = 1 << 16
@@ -62,7 +62,7 @@ def founder_warnings(config: RunConfig, doors: Sequence[str]) -> list[str]:
     if door_warnings(doors):
         return []
     if not config.site.starts_all:
-        hosts = [split_address(member.address)[0] for member in read_invitation(config)[1]]
+        hosts = [split_address(member.address)[0] for member in checked_roster(config).members]
     else:
         named = next((text for text in (config.mesh.advertise, config.mesh.listen) if text != AUTO), "0.0.0.0")
         host = split_optional_port(named)[0]

@@ -25,6 +25,7 @@ from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.sockets import lan_host
 from actors.transport.security.identity import Identity, Owner, authority_id, chain_as_der
 from actors.transport.security.vouchers import Delegate, Voucher
+from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.source_digest import unchecked_sources
@@ -55,9 +56,9 @@ from orchestrator.open_run.public_page.credit import CreditWatch
 from orchestrator.open_run.public_page.folder import readers_url
 from orchestrator.open_run.public_page.run_state import RunState
 from orchestrator.run.participants.guest_store import shared_service
-from orchestrator.run.participants.invitations import RunData, read_invitation
 from orchestrator.run.participants.report import report_folder
 from orchestrator.run.participants.run_settings import shared_settings_of
+from orchestrator.run.participants.site_tickets import checked_roster
 from orchestrator.run.participants.tickets import Ticket, reachable_addresses
 
 log = logging.getLogger("tessera.door")
@@ -435,7 +436,7 @@ def _door_folder(config: RunConfig, owner: Owner | None) -> Path:
         if not (owner.folder / DOOR).exists():
             Delegate.create(owner, DOOR, config.run_id, owner.folder / DOOR, separate=True)
         return owner.folder / DOOR
-    name = min(config.site.names or [member.name for member in read_invitation(config)[1]])
+    name = min(config.site.names or [member.name for member in checked_roster(config).members])
     if not (folder := config.site.folder / name / DOOR).exists():
         raise ConfigError(f"{config.site.folder} is no invitation to an open run. Invite again with this config.")
     return folder
@@ -452,7 +453,7 @@ def _addresses(config: RunConfig, bound: str, port: int) -> list[str]:
     if config.public.doors:
         return config.public.doors
     if not config.site.starts_all:
-        hosts = [split_address(member.address)[0] for member in read_invitation(config)[1]]
+        hosts = [split_address(member.address)[0] for member in checked_roster(config).members]
     elif config.mesh.advertise != AUTO and not is_loopback(bound):
         hosts = [split_optional_port(config.mesh.advertise)[0]]
     else:

@@ -10,7 +10,7 @@ from actors.participant.storage.stable_storage import ACCEPTOR, AWAY, has_begun
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from checkpoint.storage.run_claims import RunClaim
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.participants.invitations import read_invitation
+from orchestrator.run.participants.site_tickets import checked_roster
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ def stored_steps(config: RunConfig, claim: RunClaim) -> StoredSteps:
     has_all_votes = True
     has_gone_away = True
     try:
-        for member in read_invitation(config)[1]:
+        for member in checked_roster(config).members:
             folder = site.folder / member.name
             is_here = not site.names or member.name in site.names
             has_voted = is_here and has_begun(folder, claim.first_timeline)

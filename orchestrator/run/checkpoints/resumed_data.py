@@ -20,8 +20,8 @@ from orchestrator.artifacts.saved.changed_settings import (
     saved_settings,
 )
 from orchestrator.artifacts.saved.places import has_hidden, with_places
+from orchestrator.config.roster import invited_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import invited_sizes
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.steered import sources_of
@@ -121,11 +121,12 @@ def with_earlier_split(config: RunConfig, on_build: Callable[[], None]) -> RunCo
     Raises ConfigError if the invitation would make the run begin its corpus again.
     """
     site = config.site
-    if site.is_invited and (holdout := invited_sizes(config).get("earlier_holdout")):
+    holdout = invited_settings(config).get("data.earlier_holdout")
+    if holdout:
         return dataclasses.replace(config, data=dataclasses.replace(config.data, earlier_holdout=holdout))
     data = config.data
     is_asked = config.checkpoint.resume and data.validation and data.is_here and not data.fingerprint
-    may_choose = site.starts_all or (site.is_invited and "earlier_holdout" in invited_sizes(config))
+    may_choose = site.starts_all or holdout is not None
     if not (is_asked and may_choose and site.trains) or config.mesh.hosted:
         return config
     found = config

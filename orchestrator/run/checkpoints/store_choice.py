@@ -26,7 +26,7 @@ from orchestrator.run.checkpoints.carried_over import saved_run
 from orchestrator.run.checkpoints.given_up import arguments, choice_of, follows_choice, without_choice
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
-from orchestrator.run.participants.invitations import check_site_keeps_model
+from orchestrator.run.participants.site_tickets import check_site_keeps_model
 from orchestrator.run.slurm.job import restart_count
 from orchestrator.telemetry.ledger.genesis import settings_hash
 from sharding.plan.steering import LAST_STEP, History

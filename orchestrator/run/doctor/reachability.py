@@ -30,7 +30,7 @@ from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.finding import Finding, Level, good
 from orchestrator.run.doctor.greeting import PROXY_REMEDY, Greeter, greet_all
-from orchestrator.run.participants.invitations import addresses_here, read_invitation
+from orchestrator.run.participants.site_tickets import addresses_here, checked_roster
 
 MAX_ANSWER_BYTES = 128
 ABOUT = "from outside"
@@ -46,7 +46,7 @@ def reachable(config: RunConfig, greeter: Greeter, addresses: Sequence[str]) -> 
     without an address makes all its connections itself. With `mesh.map_port`, the router forwards a port until the with
     block ends.
     """
-    listen = addresses_here(config, read_invitation(config)[1])[greeter.name]
+    listen = addresses_here(config, checked_roster(config))[greeter.name]
     with contextlib.ExitStack() as mapping:
         port = listen.port
         problem = "the router forwards a port, but a firewall or another router blocks it"
@@ -102,14 +102,14 @@ def other_addresses(config: RunConfig) -> list[str]:
     if not config.site.is_invited:
         return list(config.site.contacts)
     here = config.mesh.participants
-    return [member.address for member in read_invitation(config)[1] if member.name not in here]
+    return [member.address for member in checked_roster(config).members if member.name not in here]
 
 
 def invited_greeter(config: RunConfig) -> Greeter | None:
     """Return one of this site's participants, if the config's invitation has its keys. Raises ConfigError."""
     if not config.site.is_invited:
         return None
-    run_id, _ = read_invitation(config)
+    run_id = checked_roster(config).run_id
     for name in config.mesh.participants:
         folder = config.site.folder / name
         try:

@@ -19,11 +19,11 @@ from actors.transport.wire.errors import IdentityError
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.artifacts.trustee.sealed_run import readers
+from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.install_line import install_command
 from orchestrator.run.control.run_connection import connect, is_other_owner, load_owner
 from orchestrator.run.participants.guest_store import shared_service, store_settings
-from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.people import checked_person, free_name, person_group
 from orchestrator.run.participants.run_settings import shared_settings

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from actors.interface.config import MeshConfig
@@ -11,6 +12,7 @@ from actors.transport.connections.address import (
     check_reachable,
     is_loopback,
     is_wildcard,
+    join_address,
     split_address,
     split_optional_port,
 )
@@ -70,6 +72,17 @@ def _setting(key: str, value: str, host: str, port: int, *, alone: bool) -> tupl
             "or select one with mesh.participants."
         )
     return set_host, set_port or port
+
+
+def checked_addresses(addresses: Sequence[str]) -> list[str]:
+    """Return the addresses in their usual form. Raises ValueError for one that is malformed, useless or repeated."""
+    places = [split_address(address) for address in addresses]
+    check_reachable(host for host, _ in places)
+    usual = [join_address(*place) for place in places]
+    repeated = [address for address, count in Counter(usual).items() if count > 1]
+    if repeated:
+        raise ValueError(f"{repeated[0]} is given to more than one participant")
+    return usual
 
 
 def check_cluster_addresses(mesh: MeshConfig, machines: Iterable[str]) -> None:

@@ -32,9 +32,9 @@ from orchestrator.run.cluster.memory_check import check_memory, with_memory_shar
 from orchestrator.run.participants.addresses import check_cluster_addresses
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.participants.founding import founding_signature, genesis_of
-from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.report import ReportOpener
 from orchestrator.run.participants.site_shares import cluster_group, held_before, site_note
+from orchestrator.run.participants.site_tickets import addresses_to_call, site_genesis, site_specs
 from orchestrator.run.participants.specs import (
     fault_schedule,
     initial_participants,
@@ -139,13 +139,10 @@ def launch(
 
     Raises ConfigError for settings that do not fit the Ray cluster or the invitation.
     """
-    members: list[Member] | None = None
-    if not config.site.starts_all:
-        _, members = read_invitation(config)
-        specs = invited_specs(config, members)
-    else:
+    starts_all = config.site.starts_all
+    if starts_all:
         check_cluster_addresses(config.mesh, [node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]])
-        specs = initial_specs(config)
+    specs = initial_specs(config) if starts_all else site_specs(config)
     FaultLog(fault_folder(report.folder)).clear()  # of an earlier run with this id
     before = held_before(config, tell)
     specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=before) for spec in specs]
@@ -164,12 +161,12 @@ def launch(
         started.extend(map(create_participant, specs))
         actors = [participant.actor for participant in started]
         names = [spec.name for spec in specs]
-        calls = [actor.open.remote(new_run=members is None) for actor in actors]
+        calls = [actor.open.remote(new_run=starts_all) for actor in actors]
         opened = answers(names, calls, f"starting {len(specs)} participant{'s' * (len(specs) != 1)}", show_phase)
         calls = [actor.free_memory.remote() for actor in actors]
         free = answers(names, calls, "comparing the free memory with what the model needs", show_phase)
         check_memory(specs, nodes, dict(zip(nodes, free, strict=True)))
-        if members is None:
+        if starts_all:
             owner = _new_owner(config)
             certificates = [
                 (owner.issue(public_key, spec.name, config.run_id, holder=cluster_group(config)), owner.ca_pem)
@@ -181,8 +178,8 @@ def launch(
             genesis = genesis_of(config, first, owner.ca_pem, founding_signature(config.run_id, owner, first))
         else:
             _check_invited(config, specs, [has_certificate for _, _, has_certificate in opened])
-            genesis = genesis_of(config, members, *read_founding(config, members))
-            certificates = [(b"", b"")] * len(specs)  # they are in the invitation
+            genesis = site_genesis(config)
+            certificates = [(b"", b"")] * len(specs)  # they are in the tickets' folders
         here = {peer: spec.stage.index for spec, (peer, _, _) in zip(specs, opened, strict=True)}
         note = site_note(config, before, here)
         if note and not has_one_owner(config.site, config.layout, config.checkpoint):
@@ -192,8 +189,8 @@ def launch(
         addresses = answers(names, calls, "exchanging certificates and addresses", show_phase)
         calls = [actor.listening_at.remote() for actor in actors]
         site_addresses = dict(ChainMap(*answers(names, calls, "exchanging certificates and addresses", show_phase)))
-    if members is not None:
-        addresses = list(config.site.contacts) or [member.address for member in members]
+    if not starts_all:
+        addresses = addresses_to_call(config)
     calls = [actor.start.remote(addresses[:MAX_BOOTSTRAP_ADDRESSES], site_addresses) for actor in actors]
     answers(names, calls, "connecting the participants", show_phase)
     return genesis
@@ -320,5 +317,5 @@ def own_devices(config: RunConfig) -> list[LocalConfig]:
     """Return `local` of each participant that this driver starts at once; none if all have the common one."""
     if not (config.local.overrides or config.layout.has_holders):
         return []
-    specs = initial_specs(config) if config.site.starts_all else invited_specs(config, read_invitation(config)[1])
+    specs = initial_specs(config) if config.site.starts_all else site_specs(config)
     return [spec.local for spec in specs]

@@ -25,7 +25,7 @@ from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.files import Journal, placed_lines
 from orchestrator.run.ending.errors import AlreadyFinishedError
-from orchestrator.run.participants.invitations import first_participants
+from orchestrator.run.participants.site_tickets import first_participants
 from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
 from orchestrator.telemetry.ledger.ledger_tail import LedgerTail
 from orchestrator.telemetry.ledger.serving_file import add_tallies

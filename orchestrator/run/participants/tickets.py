@@ -22,8 +22,8 @@ from actors.transport.security.vouchers import Voucher
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.s3 import S3Service
 from checkpoint.storage.user_folders import checked_name
+from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.pasted_ticket import (
     MAX_CHARACTERS,
     PREFIX,
@@ -168,18 +168,33 @@ class Ticket:
             raise ConfigError(
                 f"This ticket is damaged ({error}). Copy it again, from its first to its last character."
             ) from None
-        now = datetime.now(UTC)
-        if now < beginning:
-            raise ConfigError(
-                f"This ticket was made later than now, {now:%Y-%m-%d %H:%M} UTC, as this machine says. Set its clock."
-            )
-        if expiry < now and not is_renewed(ticket):
-            renewal = f" If you have used it here, {ticket.addresses[0][0]} adds --renew." if ticket.is_hosted else ""
-            raise ConfigError(
-                f"This ticket has expired on {expiry:%Y-%m-%d}. Ask the owner of run {run_id} for another one, or set "
-                f"the clock of this machine.{renewal}"
-            )
+        renewal = f" If you have used it here, {ticket.addresses[0][0]} adds --renew." if ticket.is_hosted else ""
+        check_dates(run_id, beginning, expiry, lambda: is_renewed(ticket), renewal)
         return ticket
+
+
+def check_dates(
+    run_id: str, beginning: datetime, expiry: datetime, is_renewed: Callable[[], bool] = lambda: False, advice: str = ""
+) -> None:
+    """Raise ConfigError for a ticket that is not valid now, by this machine's clock.
+
+    Args:
+        run_id: of the ticket.
+        beginning: of its validity.
+        expiry: of its validity.
+        is_renewed: whether this machine has a valid certificate in place of an expired ticket.
+        advice: follows the message about an expired ticket.
+    """
+    now = datetime.now(UTC)
+    if now < beginning:
+        raise ConfigError(
+            f"This ticket was made later than now, {now:%Y-%m-%d %H:%M} UTC, as this machine says. Set its clock."
+        )
+    if expiry < now and not is_renewed():
+        raise ConfigError(
+            f"This ticket has expired on {expiry:%Y-%m-%d}. Ask the owner of run {run_id} for another one, or set "
+            f"the clock of this machine.{advice}"
+        )
 
 
 def _unpack(packed: bytes) -> Sequence[Any]:

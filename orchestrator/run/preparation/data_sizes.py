@@ -15,8 +15,8 @@ from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, with_saved_rows
 from orchestrator.config.checks import check
 from orchestrator.config.fine_tuning import warmup_steps
+from orchestrator.config.roster import invited_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import invited_sizes
 from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
 from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
 from orchestrator.data.lessons.rows import MAX_TOKENS, fits_a_lesson, rows_of
@@ -96,7 +96,7 @@ def _with_whole_conversations(config: RunConfig, on_build: Callable[[], None]) -
     if length != TrainConfig.seq_len and not config.checkpoint.resume:  # a program has changed it
         return config
     if config.site.is_invited:
-        length = int(invited_sizes(config).get("seq_len", length))
+        length = int(invited_settings(config).get("train.seq_len", length))
     elif config.site.starts_all and _has_conversations(config, on_build):
         length = _resumed_length(config) or max(length, _length(config, on_build))
     config = replace(config, train=replace(config.train, seq_len=length))
@@ -147,7 +147,7 @@ def _as_begun(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
         return config
     plain = replace(config, train=replace(config.train, similar_questions=False))
     if site.is_invited:
-        return config if invited_sizes(config).get("similar_questions") else plain
+        return config if invited_settings(config).get("train.similar_questions") else plain
     if not (config.checkpoint.resume and site.starts_all):
         return config
     return plain if _resumed_length(with_possible_objective(plain, on_build)) else config
@@ -167,7 +167,7 @@ def why_no_lesson(config: RunConfig, on_build: Callable[[], None] = lambda: None
         return "compares a new LoRA adapter with its base model"
     is_too_large = False
     if config.site.trains and config.site.is_invited:  # some sites have no data
-        is_too_large = not invited_sizes(config).get("teaches", True)
+        is_too_large = not invited_settings(config).get("train.teaches", True)
     elif config.site.trains and config.site.starts_all and config.data.is_here:
         own = replace(config.data, ordinary=[], replay="", validation="")
         is_too_large = not fits_a_lesson(OpenTokens(own, config.train).corpora(on_build))
@@ -243,8 +243,8 @@ def _invited(config: RunConfig) -> TrainConfig:
         + ["pairs", "held_out_pairs"] * train.has_pairs
     )
     try:
-        sizes = invited_sizes(config)
-        given: dict[str, Any] = {name: int(sizes[name]) for name in names}
+        settings = invited_settings(config)
+        given: dict[str, Any] = {name: int(settings[f"train.{name}"]) for name in names}
     except LookupError:
         raise ConfigError(
             f"The invitation in {config.site.folder} does not say train.{names[0]}. Set it to a number."

@@ -18,6 +18,7 @@ from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.derived_defaults import rounding_lines
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.optimizer_checks import schedule_warnings
+from orchestrator.config.roster import RunData, invited_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios.churn import ChurnAction
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
@@ -39,13 +40,8 @@ from orchestrator.run.checkpoints.resumed_data import (
     with_earlier_tokenizer,
 )
 from orchestrator.run.local.ray_job import job_run_id
-from orchestrator.run.participants.invitations import (
-    RunData,
-    read_invitation,
-    read_invited_data,
-    read_invited_separator,
-)
 from orchestrator.run.participants.names import participant_names, run_name
+from orchestrator.run.participants.site_tickets import checked_roster, ticket_data
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.preparation.data_sizes import (
     check_protected,
@@ -87,10 +83,11 @@ def resolve_config(
     settings that do not take effect. Without it, these are printed, too.
     Raises ValueError (ConfigError, DataError).
     """
-    invited: list[Member] = []
+    invited: Sequence[Member] = ()
     if not config.site.starts_all:
-        run_id, invited = read_invitation(config)
-        config = dataclasses.replace(config, run_id=run_id)
+        roster = checked_roster(config)
+        invited = roster.members
+        config = dataclasses.replace(config, run_id=roster.run_id)
     config = with_run_id(dataclasses.replace(config, run_id=config.run_id or resumed_open_run(config)))
     check_schedules(config, invited)
     config = resolve_data(config, console, report_event)
@@ -178,7 +175,7 @@ def resolve_data(
             console.print(line)
 
     config = with_earlier_tokenizer(pinned(config))
-    invited = read_invited_data(config)
+    invited = ticket_data(config)
     asked = config.train
     if config.site.trains:
         check_has_corpus(config, is_invited=invited is not None)
@@ -285,8 +282,8 @@ def _with_splits(config: RunConfig) -> RunConfig:
 
 def _with_invited_separator(config: RunConfig, otherwise: int | None) -> RunConfig:
     """Return the config with the separator of its invitation, if that names one. Raises ConfigError."""
-    invited = read_invited_separator(config)
-    return with_separator(config, otherwise if invited is None else invited, is_needed=invited is not None)
+    invited = int(invited_settings(config).get("model.separator_id", -1))
+    return with_separator(config, invited if invited >= 0 else otherwise, is_needed=invited >= 0)
 
 
 def _without_corpus(config: RunConfig) -> RunData:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -13,7 +13,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.committed_view import CommittedView, Voter, founding_text
 from orchestrator.migrations.stored_settings import as_hashed, completed_sections
 
 
@@ -96,12 +96,6 @@ class Genesis:
             return genesis
         except (KeyError, TypeError, ValueError) as error:
             raise LedgerError(f"The ledger's first line does not describe the beginning of a run: {error}") from None
-
-
-def founding_text(run_id: str, members: Iterable[Voter]) -> bytes:
-    """Return what the owner signs: the participants with which a run begins."""
-    lines = [f"{one.peer_id} {one.stage} {one.name}" for one in CommittedView.first(members).members]
-    return "\n".join(["tessera/members/1", run_id, *lines]).encode()
 
 
 def settings_hash(settings: Mapping[str, Any]) -> str:

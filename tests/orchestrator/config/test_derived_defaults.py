@@ -1,13 +1,12 @@
 """A short config of an open run, or of local steps, gets what the shipped ones have."""
 
-import json
-
 import pytest
 
 from orchestrator.config.loading import as_yaml, from_yaml, load
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.participants.invitations import write_invitation
+from tests.releases.rosters import store_as_released
 
 OPEN = ["layout.reserved_stages=[-1]", "averaging.interval=8"]
 
@@ -65,8 +64,6 @@ def test_sites_with_an_earlier_releases_invitation_keep_its_defaults(tmp_path):
     site = [*settings, f"mesh.invitation_dir={tmp_path}", "checkpoint.url=kept"]
     assert (load(None, site).codec.name, *safety(load(None, site))) == ("quantized", 2, "rollback", True, 0.02)
 
-    roster = json.loads((tmp_path / "roster.json").read_text())
-    del roster["defaults_version"]
-    (tmp_path / "roster.json").write_text(json.dumps(roster))
+    store_as_released(tmp_path)
     former = load(None, site)
     assert (former.codec.name, *safety(former), former.optimizer.beta2) == ("transform", 0, "wait", False, 0.0, 0.95)

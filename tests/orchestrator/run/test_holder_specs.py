@@ -10,7 +10,8 @@ from actors.interface.shard_needs import ShardNeeds
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.cluster.machines import Machine, spread
-from orchestrator.run.participants.invitations import invited_specs, read_invitation, write_invitation
+from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.run.participants.site_tickets import checked_roster, site_specs
 from orchestrator.run.participants.specs import initial_specs
 
 CLOSED = ["run_id=held", "model.vocab_size=256", "layout.stages=3", "layout.replicas=1", "layout.holders=2"]
@@ -32,10 +33,10 @@ def test_each_founding_site_knows_its_holder_from_the_invitation(tmp_path: Path)
     members = write_invitation(load(None, OPEN), tmp_path, addresses, ["a", "a", "b", "a", "b"])
     site = [*OPEN, f"mesh.invitation_dir={tmp_path}", f"mesh.participants=[{members[2].name},{members[4].name}]"]
     config = load(None, site)
-    specs = invited_specs(config, read_invitation(config)[1])
+    specs = site_specs(config)
     assert [(spec.stage.index, spec.is_holder) for spec in specs] == [(2, False), (1, True)]
     with pytest.raises(ConfigError, match=r"layout\.holders=1"):
-        read_invitation(load(None, [*site, "layout.holders=1"]))
+        checked_roster(load(None, [*site, "layout.holders=1"]))
 
 
 def test_the_holders_of_a_stage_get_different_machines_while_those_have_room() -> None:

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from orchestrator.config.loading import load
+from orchestrator.config.roster import ROSTER
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import ROSTER
-from orchestrator.run.participants.invitations import read_invitation, write_invitation
+from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.run.participants.site_tickets import checked_roster
 
 ADDRESSES = ["10.0.0.1:7000", "10.0.0.2:7000"]
 
@@ -27,7 +28,8 @@ def test_an_invitation_to_another_run_is_not_replaced(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="holds the invitation to another run"):
         write_invitation(config("run_id=second"), tmp_path, ADDRESSES)
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
-    assert read_invitation(config(f"mesh.invitation_dir={tmp_path}")) == ("first", members)
+    roster = checked_roster(config(f"mesh.invitation_dir={tmp_path}"))
+    assert (roster.run_id, list(roster.members)) == ("first", members)
     moved = write_invitation(config("run_id=first"), tmp_path, ADDRESSES[::-1])
     assert [member.peer_id for member in moved] == [member.peer_id for member in members], "the keys stay"
 
@@ -42,20 +44,20 @@ def test_names_of_a_roster_are_checked(tmp_path: Path, key: str, value: object) 
     (roster if key == "run_id" else roster["members"][0])[key] = value
     (tmp_path / ROSTER).write_text(json.dumps(roster))
     with pytest.raises(ConfigError, match="cannot be read as a roster"):
-        read_invitation(config(f"mesh.invitation_dir={tmp_path}"))
+        checked_roster(config(f"mesh.invitation_dir={tmp_path}"))
 
 
 def test_a_run_does_not_take_the_invitation_to_another(tmp_path: Path) -> None:
     write_invitation(config("run_id=x"), tmp_path, ADDRESSES)
-    assert read_invitation(config("run_id=x", f"mesh.invitation_dir={tmp_path}"))[0] == "x"
+    assert checked_roster(config("run_id=x", f"mesh.invitation_dir={tmp_path}")).run_id == "x"
     with pytest.raises(ConfigError, match=r"^run_id=y, but .* is the invitation to run x\. Leave run_id out"):
-        read_invitation(config("run_id=y", f"mesh.invitation_dir={tmp_path}"))
+        checked_roster(config("run_id=y", f"mesh.invitation_dir={tmp_path}"))
 
 
 def test_a_roster_that_is_nested_too_deeply_is_refused(tmp_path: Path) -> None:
     (tmp_path / ROSTER).write_text("[" * 200_000)
     with pytest.raises(ConfigError, match="cannot be read as a roster"):
-        read_invitation(config(f"mesh.invitation_dir={tmp_path}"))
+        checked_roster(config(f"mesh.invitation_dir={tmp_path}"))
 
 
 def test_two_participants_cannot_share_a_folder(tmp_path: Path) -> None:
@@ -64,4 +66,4 @@ def test_two_participants_cannot_share_a_folder(tmp_path: Path) -> None:
     roster["members"][0]["name"] = roster["members"][1]["name"]
     (tmp_path / ROSTER).write_text(json.dumps(roster))
     with pytest.raises(ConfigError, match="two participants have the same name"):
-        read_invitation(config(f"mesh.invitation_dir={tmp_path}"))
+        checked_roster(config(f"mesh.invitation_dir={tmp_path}"))

@@ -10,10 +10,11 @@ import pytest
 
 from actors.interface.listen_address import ListenAddress
 from orchestrator.config.loading import load
+from orchestrator.config.roster import ROSTER
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import ROSTER
 from orchestrator.run.participants.addresses import check_cluster_addresses
-from orchestrator.run.participants.invitations import invited_specs, read_invitation, write_invitation
+from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.run.participants.site_tickets import checked_roster, site_specs
 from orchestrator.run.participants.specs import initial_specs
 
 HOMES = ["203.0.113.5:7000", "home.example:7001"]
@@ -33,7 +34,7 @@ def bundle(tmp_path: Path) -> Path:
 def listening(bundle: Path, *settings: str) -> list[ListenAddress]:
     """Return where the participants of a site listen."""
     given = config(f"mesh.invitation_dir={bundle}", *settings)
-    return [spec.address for spec in invited_specs(given, read_invitation(given)[1])]
+    return [spec.address for spec in site_specs(given)]
 
 
 @pytest.mark.parametrize(
@@ -61,7 +62,7 @@ def test_unusable_addresses_are_refused_before_a_key_is_made(addresses: list[str
 @pytest.mark.parametrize("setting", ["layout.stages=3", "layout.replicas=2", "layout.stages=1"])
 def test_an_invitation_for_another_layout_is_refused(setting: str, bundle: Path) -> None:
     with pytest.raises(ConfigError, match="was made for another layout"):
-        read_invitation(config(f"mesh.invitation_dir={bundle}", setting))
+        checked_roster(config(f"mesh.invitation_dir={bundle}", setting))
 
 
 @pytest.mark.parametrize(
@@ -74,7 +75,7 @@ def test_a_damaged_roster_is_refused(change: dict[str, Any], bundle: Path) -> No
     roster["members"][0].update(change)
     (bundle / ROSTER).write_text(json.dumps(roster))
     with pytest.raises(ConfigError, match="cannot be read as a roster"):
-        read_invitation(config(f"mesh.invitation_dir={bundle}"))
+        checked_roster(config(f"mesh.invitation_dir={bundle}"))
 
 
 def test_an_invited_participant_binds_all_interfaces_and_advertises_its_invitation(bundle: Path) -> None:

@@ -11,11 +11,12 @@ import torch
 
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
+from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.joining.ticket_config import joining_config, prepare, with_corpus_if_there
-from orchestrator.run.participants.invitations import RunData, write_invitation
+from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.resolve import resolve_config
 from tests.orchestrator.cli.joining.test_failures import ticket

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.loading import config_hash
+from orchestrator.config.roster import ROSTER
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.started_model import ROSTER
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.bpe import train_bpe
 from orchestrator.environment.output.console import PlainConsole

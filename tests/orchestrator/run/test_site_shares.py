@@ -16,8 +16,9 @@ from checkpoint.storage.holding_marks import HOLDINGS, marks_of, write_marks
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants import site_shares
-from orchestrator.run.participants.invitations import invited_specs, write_invitation
+from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.site_shares import held_before, invitation_notes
+from orchestrator.run.participants.site_tickets import site_specs
 from tests.orchestrator.run.test_invitations import HOMES, config
 
 ONE_HOST = ["203.0.113.5:7000", "203.0.113.5:7001"]
@@ -39,7 +40,7 @@ def test_a_host_is_a_site_unless_the_owner_says_otherwise(addresses, sites, sett
     cryptos = [RunCrypto(Identity.load_or_create(tmp_path / one.name), "r") for one in members]
     assert len({one.group(one.credential) or id(one) for one in cryptos}) == groups
     assert ["has all stages" in note for note in invitation_notes(run, members, list(sites))] == [True] * (groups == 1)
-    (spec, _) = invited_specs(config(f"mesh.invitation_dir={tmp_path}"), members)
+    (spec, _) = site_specs(config(f"mesh.invitation_dir={tmp_path}"))
     assert spec.founders == tuple((one.peer_id, one.stage) for one in members)
 
 

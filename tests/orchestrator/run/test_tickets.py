@@ -21,12 +21,13 @@ from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
 from checkpoint.storage.s3 import S3Service
 from orchestrator.config.loading import as_yaml, config_hash
+from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.guest_store import shared_service
-from orchestrator.run.participants.invitations import RunData, invited_specs, read_invitation
 from orchestrator.run.participants.pasted_ticket import PREFIX
 from orchestrator.run.participants.run_settings import shared_settings
+from orchestrator.run.participants.site_tickets import checked_roster, site_specs
 from orchestrator.run.participants.tickets import Ticket
 from tests.orchestrator.config.resolved import load_resolved
 
@@ -108,11 +109,11 @@ def test_a_joiner_keeps_its_key_and_gets_a_stage_from_the_run(ticket: Ticket) ->
     folder = prepare(ticket)
     assert prepare(ticket) == folder
     config = joining_config(ticket, folder, ["mesh.listen=0.0.0.0:7001"])
-    run_id, members = read_invitation(config)
-    (spec,) = invited_specs(config, members)
-    assert (run_id, spec.name, spec.stage.assigned) == ("a-run", "amber-otter", False)
+    roster = checked_roster(config)
+    (spec,) = site_specs(config)
+    assert (roster.run_id, spec.name, spec.stage.assigned) == ("a-run", "amber-otter", False)
     assert step_setup(spec).trusted_decision == ticket.decision
-    assert [member.address for member in members[1:]] == ["203.0.113.5:7000", "[2001:db8::5]:7000"]
+    assert [member.address for member in roster.members[1:]] == ["203.0.113.5:7000", "[2001:db8::5]:7000"]
     identity = Identity.load_or_create(Path(spec.folder))
     crypto = RunCrypto(identity, "a-run")
     assert crypto.certified(identity.peer_id, crypto.credential)
@@ -121,10 +122,10 @@ def test_a_joiner_keeps_its_key_and_gets_a_stage_from_the_run(ticket: Ticket) ->
 def test_a_joiner_advertises_no_address_until_it_is_given_one(ticket: Ticket) -> None:
     own = "192.168.1.4"
     config = joining_config(ticket, prepare(ticket), [])
-    (spec,) = invited_specs(config, read_invitation(config)[1])
+    (spec,) = site_specs(config)
     assert not spec.address.advertised("0.0.0.0:7000", own)
     opened = joining_config(ticket, prepare(ticket), ["mesh.advertise=198.51.100.7:7001"])
-    (spec,) = invited_specs(opened, read_invitation(opened)[1])
+    (spec,) = site_specs(opened)
     assert spec.address.advertised("0.0.0.0:7000", own) == "198.51.100.7:7001"
 
 

@@ -18,9 +18,8 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.joining.role import RunEnded
-from orchestrator.run.participants.founding import genesis_of
-from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.site_shares import held_before
+from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.testing.home import Home
 from tests.worlds.life.machine_world import MachineWorld
@@ -73,9 +72,8 @@ class SimulatedRun:
 
     @staticmethod
     def _announced(config: RunConfig) -> list[ParticipantSpec]:
-        _, members = read_invitation(config)
-        specs = invited_specs(config, members)
-        announce(config, genesis_of(config, members, *read_founding(config, members)))
+        specs = site_specs(config)
+        announce(config, site_genesis(config))
         return [replace(spec, held_before=held_before(config)) for spec in specs]
 
     def _wait(self, homes: list[Home]) -> str:

@@ -27,9 +27,9 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.features.mirrored_checkpoints import CommonStore
 from orchestrator.run.joining.ticket_config import joining_config, prepare
-from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.guest_store import store_settings, with_store_if_there
-from orchestrator.run.participants.invitations import read_founding, write_invitation
+from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.run.participants.site_tickets import site_genesis
 from tests.checkpoint.support.small_checkpoint import save
 from tests.orchestrator.config.resolved import load_resolved
 from tests.orchestrator.run.test_invitations import HOMES, TWO
@@ -52,11 +52,12 @@ def resolved(*settings: str) -> RunConfig:
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunConfig:
     """A sealed run that has begun at a site without the owner's keys."""
     sealed = [f"checkpoint.trustees=[owner,{ADA}]", f"checkpoint.url={tmp_path}/store", "checkpoint.keep_every_n=500"]
-    members, owner = write_invitation(load(None, [*TWO, *sealed]), tmp_path / "bundle", HOMES), own_public_key()
+    write_invitation(load(None, [*TWO, *sealed]), tmp_path / "bundle", HOMES)
+    owner = own_public_key()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "elsewhere"))
     config = resolved(*sealed, f"mesh.invitation_dir={tmp_path}/bundle")
     assert (config.checkpoint.trustees, config.checkpoint.owner, played_keys()) == ([owner, ADA], owner, [])
-    announce(config, genesis_of(config, members, *read_founding(config, members)))
+    announce(config, site_genesis(config))
     return config
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committed_view import Voter, founding_text
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.config.loading import as_dict, shared_values
-from orchestrator.telemetry.ledger.genesis import Genesis, founding_text
+from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.ledger_file import LedgerFile
 from orchestrator.telemetry.report.report import Report
 from tests.actors.steps.support.builders import commit_record

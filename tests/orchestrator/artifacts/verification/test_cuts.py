@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from actors.steps.consensus.committed_view import founding_text
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Owner
@@ -20,7 +21,7 @@ from orchestrator.config.loading import shared_values
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.ledger.cuts import cut_folder, first_era
-from orchestrator.telemetry.ledger.genesis import fingerprint, founding_text
+from orchestrator.telemetry.ledger.genesis import fingerprint
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.artifacts.verification.signed_run import COUNTED, SignedRun, Signing

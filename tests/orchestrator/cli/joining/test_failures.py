@@ -29,11 +29,11 @@ from actors.transport.wire.errors import IdentityError
 from actors.transport.wire.schema import Lane
 from checkpoint.storage.written_paths import UnusableFolderError
 from orchestrator.cli.main import main
+from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.doctor import greeting
 from orchestrator.run.doctor.greeting import check_reachable
 from orchestrator.run.joining.ticket_config import greeter, is_renewed, joining_config, prepare
-from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.pasted_ticket import PREFIX
 from orchestrator.run.participants.tickets import Ticket
 from tests.actors.transport.helpers import made_days_ago

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committed_view import Voter, founding_text
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Identity, Owner, authority_id
@@ -16,7 +16,7 @@ from orchestrator.config.loading import load, shared_values
 from orchestrator.open_run.public_page.folder import PageFolder
 from orchestrator.open_run.public_page.summary import Summary
 from orchestrator.open_run.public_page.writer import PageWriter
-from orchestrator.telemetry.ledger.genesis import Genesis, founding_text
+from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.ledger_file import LedgerFile
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.artifacts.verification.signed_run import Signing

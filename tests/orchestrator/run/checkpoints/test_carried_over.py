@@ -27,6 +27,7 @@ from orchestrator.run.participants.run_settings import shared_settings_of
 from sharding.plan.steering import History
 from tests.actors.participant.test_checkpoint_commit import receipts
 from tests.orchestrator.run.checkpoints.test_changed_settings import config, corpus, resume, samples, spec
+from tests.releases.rosters import store_as_released
 
 __all__ = ["corpus"]
 
@@ -148,9 +149,7 @@ def test_all_sites_begin_alike_and_as_the_release_that_has_invited_them(corpus, 
     folder = corpus.parent / "invitation"
     write_invitation(config(corpus, *changed), folder, ["127.0.0.1:47001", "127.0.0.1:47002"])
     if is_earlier_invitation:
-        roster = json.loads((folder / "roster.json").read_text())
-        del roster["level"]
-        (folder / "roster.json").write_text(json.dumps(roster))
+        store_as_released(folder, before_0_12=True)
     site = [*changed, f"mesh.invitation_dir={folder}"]
     reading, _ = resume(corpus, *site)
     computing, _ = resume(corpus, *site[1:], "data.source=none")

@@ -1,0 +1,223 @@
+"""The roster: what the tickets of a run's founders have in common, and the file in which a site keeps that.
+
+Like any ticket, it has the run's id, its data, some settings and addresses. It also has the founders' keys and stages,
+which the owner has signed. It has no secret: a founder's credential is in a folder of its name, beside the roster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pydantic import ConfigDict, TypeAdapter, ValidationError, with_config
+
+from actors.membership.view import Member
+from actors.steps.consensus.committed_view import Voter, founding_text
+from actors.transport.security.identity import CERTIFICATE_ERRORS, authority_id, is_signed
+from actors.transport.security.succession import Succession
+from checkpoint.format.names import PARTICIPANT_NAME
+from checkpoint.sealing.keys import PublicKey
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.user_folders import checked_name
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.migrations.rosters import converted, is_unsigned_format
+
+ROSTER = "roster.json"
+"""The roster's file in a site's folder."""
+VERSION = 2
+"""The format that is written. `orchestrator/migrations/rosters.py` reads the earlier ones."""
+DECIDED_BY_DATA = (
+    "train.seq_len",
+    "train.steps",
+    "train.pairs",
+    "train.held_out_pairs",
+    "train.teaches",
+    "train.similar_questions",
+    "data.earlier_holdout",
+    "model.separator_id",
+)
+"""The settings that a site without the corpus cannot work out. All are numbers or booleans."""
+
+
+@dataclass(frozen=True)
+class RunData:
+    """What a ticket says about the run's data, for sites that have another corpus or none."""
+
+    fingerprint: str
+    """`data.fingerprint`."""
+    vocab_size: int
+    """The vocabulary size of the model."""
+    tokenizer_hash: str
+    """`data.tokenizer_hash`."""
+
+    @classmethod
+    def of(cls, config: RunConfig) -> RunData:
+        """Return what a config says, once it is resolved or has been filled from a ticket."""
+        return cls(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
+
+
+@dataclass(frozen=True)
+class Sealing:
+    """What sites need of a sealed run, since they lack the keys of its owner and its trustees."""
+
+    keys: dict[str, str]
+    """Name -> public key, of the owner and of the trustees that the owner's machine plays."""
+    endorsement: str
+    """The owner's signature of the run's certificate authority, in hex. Trustees answer only an endorsed run."""
+    trustees: tuple[str, ...] = ()
+    """`checkpoint.trustees` for sites whose configs name none. If it is empty, the owner is the only trustee."""
+    threshold: int = 0
+
+
+@with_config(ConfigDict(strict=True, extra="forbid"))
+@dataclass(frozen=True)
+class Roster:
+    """What a site knows of a run before its participants start."""
+
+    run_id: str
+    members: tuple[Member, ...]
+    """The run's founders. Only an invitation has their addresses."""
+    signature: str = ""
+    """The owner's signature of the run id and of the members' keys, stages and names, in hex."""
+    data: RunData | None = None
+    """None only in the invitations of the first release."""
+    settings: dict[str, Any] = field(default_factory=dict)
+    """By keys such as `train.steps`. A site takes only those that its own config leaves to the data or the model."""
+    sealed: Sealing | None = None
+    version: int = VERSION
+    """The format in which it was stored."""
+
+    def is_signed_by(self, authority: bytes) -> bool:
+        """Return whether the owner with this PEM certificate has signed the founders."""
+        text = founding_text(self.run_id, voters_of(self.members))
+        try:
+            return is_signed(authority_id(authority), text, bytes.fromhex(self.signature))
+        except CERTIFICATE_ERRORS:
+            return False
+
+    def write(self, folder: Path) -> None:
+        """Store it in a site's folder. Raises OSError."""
+        with atomic_write(folder / ROSTER, 0o644) as file:
+            file.write(json.dumps(dataclasses.asdict(self), indent=2).encode() + b"\n")
+
+
+_ROSTER = TypeAdapter(Roster)
+_SEALING = TypeAdapter(Sealing)
+
+
+def sealing_in(entries: Mapping[str, Any] | None) -> Sealing | None:
+    """Return what `invitation_entries` has made, and a club's notice stores. Raises ValueError."""
+    return _SEALING.validate_python(entries.get("sealed")) if entries else None
+
+
+def voters_of(members: Iterable[Member]) -> tuple[Voter, ...]:
+    """Return the participants with which a run begins, as its first view has them."""
+    return tuple(Voter(member.peer_id, 0, member.name, member.stage) for member in members)
+
+
+def site_roster(config: RunConfig) -> Roster:
+    """Return the roster of any site that does not launch the whole run. Raises ConfigError.
+
+    A site that joins a run under way has no file. Its ticket has told it only its own names, which have no stage yet,
+    and the addresses of some others.
+    """
+    site = config.site
+    if site.has_roster:
+        return read_roster(site.folder, verify=site.is_invited)  # a notice was verified when it arrived
+    own = [Member("", name, -1, "") for name in site.names]
+    others = [Member("", address, 0, address) for address in site.contacts]
+    return Roster(config.run_id, (*own, *others), data=RunData.of(config))
+
+
+def invited_roster(config: RunConfig) -> Roster | None:
+    """Return the roster of an invited site, for code that runs before the start has said what is wrong with it."""
+    if config.site.is_invited:
+        with contextlib.suppress(ConfigError):
+            return site_roster(config)
+    return None
+
+
+def invited_settings(config: RunConfig) -> Mapping[str, Any]:
+    """Return the settings of the config's invitation; none without a readable one."""
+    roster = invited_roster(config)
+    return roster.settings if roster else {}
+
+
+def read_roster(folder: Path, *, verify: bool) -> Roster:
+    """Read the roster in a folder, whichever release has written it. Raises ConfigError.
+
+    Args:
+        folder: of a site.
+        verify: whether to compare the signature with the owner's certificates in the folder. A driver whose
+            participants have their keys on other nodes has none.
+    """
+    folder = folder.expanduser()
+    path = folder / ROSTER
+    try:
+        stored = json.loads(path.read_bytes())
+        if "version" in stored and stored["version"] > VERSION:
+            raise ValueError("a later version of Tessera has written it")
+        signed = _typed({key: stored[key] for key in ("run_id", "members", "signature") if key in stored})
+        _check_names(signed)  # they become paths
+        if verify and not is_unsigned_format(stored):
+            _check_signature(signed, folder)
+        roster = _typed(stored if "version" in stored else converted(stored))
+        _check_description(roster, has_data=not is_unsigned_format(stored))
+    except (OSError, ValueError, TypeError, RecursionError) as error:
+        raise unreadable(folder, error) from None
+    return roster
+
+
+def unreadable(folder: Path, why: Exception | str) -> ConfigError:
+    """Return the error for a folder whose roster cannot be used."""
+    return ConfigError(f"mesh.invitation_dir: {folder / ROSTER} cannot be read as a roster of `tessera invite`: {why}")
+
+
+def authorities_in(folder: Path, members: Sequence[Member]) -> Iterator[bytes]:
+    """Yield the PEM certificates of the run's owner in a site's folder, and then those of a club's former hosts."""
+    for name in ("owner", *(member.name for member in members)):
+        with contextlib.suppress(OSError):
+            yield (folder / name / "ca.pem").read_bytes()
+    for member in members:
+        yield from (authority.encode() for authority in Succession.load(folder / member.name).authorities)
+
+
+def _typed(values: Mapping[str, Any]) -> Roster:
+    try:
+        return _ROSTER.validate_json(json.dumps(values))
+    except ValidationError as error:
+        first = error.errors()[0]
+        raise ValueError(f"{'.'.join(map(str, first['loc']))}: {first['msg']}") from None
+
+
+def _check_names(roster: Roster) -> None:
+    checked_name(roster.run_id, "The run id")
+    names = [checked_name(member.name, "The participant's name", is_person=True) for member in roster.members]
+    for name in names:
+        if not PARTICIPANT_NAME.fullmatch(name):
+            raise ValueError(f"{name!r} cannot be part of the name of a checkpoint file")
+    if len(set(names)) < len(names):
+        raise ValueError("two participants have the same name")
+
+
+def _check_signature(roster: Roster, folder: Path) -> None:
+    authorities = list(authorities_in(folder, roster.members))
+    if authorities and not any(map(roster.is_signed_by, authorities)):
+        raise ValueError("the owner of the keys beside it has not signed these participants. Copy both again")
+
+
+def _check_description(roster: Roster, *, has_data: bool) -> None:
+    if has_data and roster.data is None:
+        raise ValueError("it does not describe the run's data")
+    for key in DECIDED_BY_DATA:
+        if not isinstance(roster.settings.get(key, 0), int | float):
+            raise ValueError(f"{key} is no number")
+    if roster.sealed is not None:
+        bytes.fromhex(roster.sealed.endorsement)
+        for key in roster.sealed.keys.values():
+            PublicKey.parse(key)

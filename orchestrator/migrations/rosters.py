@@ -1,0 +1,54 @@
+"""The rosters of releases up to 0.12.0, which have no `version`, and the defaults of the runs that they have begun.
+
+A roster has few settings: each site reads the others from its own config. So a site that repeats its command after an
+upgrade has to fill in what that config leaves out as it did before, or the run's signed settings would no longer be its
+own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from orchestrator.migrations.stored_settings import omitted
+from sharding.config import ModelConfig
+
+BEFORE_0_12 = 0
+OF_0_12 = 1
+"""The versions that `converted` gives them."""
+_CHANGED = (
+    *("consensus.check_share", "layout.holders", "train.on_stage_lost"),
+    *("averaging.flowing", "averaging.outer_lr", "optimizer.beta2", "checkpoint.interval", "train.validate_every"),
+)
+_TRANSFORM_WIDTH = 256
+
+
+def is_unsigned_format(stored: Mapping[str, Any]) -> bool:
+    """Return whether the first release has written a roster. It neither signed it nor described the data."""
+    return set(stored) == {"run_id", "members"}
+
+
+def converted(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a roster without a version in today's form. Raises ValueError or TypeError.
+
+    The signed entries stay as they are, and `read_roster` has verified them by now.
+    """
+    kept = {key: stored[key] for key in ("run_id", "members", "signature", "data", "sealed") if key in stored}
+    settings = dict(stored.get("model", {}))
+    settings |= {f"train.{name}": value for name, value in dict(stored.get("sizes", {})).items()}
+    if "separator_id" in stored:
+        settings["model.separator_id"] = stored["separator_id"]
+    return kept | {"settings": settings, "version": OF_0_12 if "level" in stored else BEFORE_0_12}
+
+
+def has_former_defaults(version: int) -> bool:
+    """Return whether the sites of a roster in this format take `former_defaults`, and none for fine-tuning."""
+    return version <= OF_0_12
+
+
+def former_defaults(model: ModelConfig, profile: str, given: Collection[str]) -> dict[str, Any]:
+    """Return the shared settings whose defaults have changed since, for a config that names the keys in `given`."""
+    has_codec = any(key.startswith("codec.") and key != "codec.ratio" for key in given)
+    is_wide_and_new = model.hidden_size >= _TRANSFORM_WIDTH and not model.is_pretrained
+    codec = "transform" if profile == "wan" and is_wide_and_new and not has_codec else "quantized"
+    return {key: omitted()[key] for key in _CHANGED} | {"codec.name": codec}

@@ -1,0 +1,172 @@
+"""From a site's tickets to the participants that it starts, whether it was invited, has joined, or is a club's member.
+
+However a ticket has come, it ends up as a folder with a key, a certificate and the owner's certificate. What the site
+knows of the run is its `site_roster`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections import Counter
+from pathlib import Path
+
+from actors.interface.listen_address import ListenAddress
+from actors.interface.spec import ParticipantSpec
+from actors.membership.view import Member
+from actors.participant.storage.stable_storage import has_begun
+from actors.transport.security.identity import CERTIFICATE_ERRORS, authority_id, chain_as_der
+from actors.transport.security.vouchers import Voucher
+from orchestrator.config.roster import ROSTER, Roster, RunData, authorities_in, site_roster, unreadable
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.run.participants.addresses import checked_addresses, configured_address, invited_address
+from orchestrator.run.participants.founding import genesis_of
+from orchestrator.run.participants.specs import initial_participants, participant_spec
+from orchestrator.run.participants.tickets import check_dates
+from orchestrator.telemetry.ledger.genesis import Genesis
+
+
+def checked_roster(config: RunConfig) -> Roster:
+    """Return the site's roster, once it is sure that the config and the tickets fit it. Raises ConfigError."""
+    site = config.site
+    roster = site_roster(config)
+    if not site.has_roster:
+        return roster
+    if site.is_invited:
+        try:
+            checked_addresses([member.address for member in roster.members])
+        except ValueError as error:
+            raise unreadable(site.folder, error) from None
+    if config.run_id not in ("", roster.run_id):
+        raise ConfigError(
+            f"run_id={config.run_id}, but {site.folder} is the invitation to run {roster.run_id}. Leave run_id "
+            "out, or name another folder with mesh.invitation_dir."
+        )
+    if site.chooses_start:
+        _check_layout(config, roster)
+    if unknown := set(site.names) - {member.name for member in roster.members}:
+        raise ConfigError(f"mesh.participants: {', '.join(sorted(unknown))} not found in {site.folder / ROSTER}.")
+    here = addresses_here(config, roster)  # refuses a setting that does not fit the invitation
+    if site.is_invited:  # the tickets of all other sites were checked when they were decoded
+        for member in roster.members:
+            if member.name in here:
+                _check_ticket(site.folder / member.name, member, roster)
+    return roster
+
+
+def _check_layout(config: RunConfig, roster: Roster) -> None:
+    """Check that the invitation has the participants of this config. Raises ConfigError."""
+    layout = config.layout
+    invited = Counter(member.stage for member in roster.members)
+    if invited != {stage: layout.replicas + layout.holders_of(stage) for stage in range(layout.stages)}:
+        holders = f", layout.holders={layout.holders}" if layout.reserved_stages else ""
+        raise ConfigError(
+            f"mesh.invitation_dir: {config.site.folder / ROSTER} was made for another layout ({len(roster.members)} "
+            f"participants in {len(invited)} stages) than layout.stages={layout.stages}{holders} and "
+            f"layout.replicas={layout.replicas}. Use the config with which it was made, or invite again."
+        )
+
+
+def _check_ticket(folder: Path, member: Member, roster: Roster) -> None:
+    """Check a founder's ticket like a pasted one, so that no handshake has to fail first. Raises ConfigError."""
+    try:
+        certificate = (folder / "cert.pem").read_bytes()
+        authority = (folder / "ca.pem").read_bytes()
+    except OSError:  # it may be only on the node that Ray chooses, and the launch looks there
+        return
+    try:
+        voucher = Voucher(chain_as_der(certificate), key=b"")  # a founder certifies no further key
+        voucher.check(chain_as_der(authority))
+        peer_id = authority_id(certificate)  # the key that it certifies
+        if peer_id != member.peer_id or (roster.signature and not roster.is_signed_by(authority)):
+            raise ValueError("it is of another participant or invitation")
+    except CERTIFICATE_ERRORS as error:
+        raise ConfigError(f"mesh.invitation_dir: the ticket in {folder} is damaged ({error}). Copy it again.") from None
+    try:
+        check_dates(roster.run_id, voucher.beginning, voucher.expiry)
+    except ConfigError as error:
+        raise ConfigError(f"mesh.invitation_dir: {folder}: {error}") from None
+
+
+def check_site_keeps_model(config: RunConfig) -> None:
+    """Raise ConfigError for an invited site without a store, unless earlier sites of the roster can save its stages.
+
+    A site of a run that is under way may always come back.
+    """
+    if config.checkpoint.url or not (config.site.is_invited and config.site.chooses_start and config.site.trains):
+        return
+    members = checked_roster(config).members
+    here = set(config.site.names or (member.name for member in members))
+    first_of_stage = {member.stage: member.name for member in reversed(members)}
+    if here.intersection(first_of_stage.values()) and not any(has_begun(config.site.folder / name, 0) for name in here):
+        raise ConfigError(
+            "This run would not keep its model: set checkpoint.url to a bucket or a folder that all sites share."
+        )
+
+
+def ticket_data(config: RunConfig) -> RunData | None:
+    """Return what the site's tickets say about the run's data; None if the corpus decides. Raises ConfigError."""
+    site = config.site
+    if site.starts_all:
+        return None
+    if not site.is_invited:  # its config was filled from the ticket
+        return RunData.of(config)
+    data = site_roster(config).data
+    if data is None and config.data.source == NO_CORPUS:
+        raise unreadable(site.folder, "it does not describe the run's data")
+    return data
+
+
+def first_participants(config: RunConfig) -> list[str]:
+    """Return the names of the participants that the run begins with, on all sites; none if that is not known here."""
+    if config.site.starts_all:
+        return [name for name, _, _ in initial_participants(config)]
+    if config.site.founds:
+        with contextlib.suppress(ConfigError):
+            return [member.name for member in site_roster(config).members]
+    return []
+
+
+def addresses_here(config: RunConfig, roster: Roster) -> dict[str, ListenAddress]:
+    """Return where each participant of this site listens. Raises ConfigError."""
+    names = config.site.names
+    if not config.site.is_invited:
+        return dict.fromkeys(names, configured_address(config.mesh))
+    here = [member for member in roster.members if not names or member.name in names]
+    return {member.name: invited_address(config.mesh, member, roster.members, alone=len(here) == 1) for member in here}
+
+
+def addresses_to_call(config: RunConfig) -> list[str]:
+    """Return the addresses at which the site's participants look for the others. Raises ConfigError."""
+    return list(config.site.contacts) or [member.address for member in site_roster(config).members]
+
+
+def site_specs(config: RunConfig) -> list[ParticipantSpec]:
+    """Return the specs of the participants whose tickets this site has. Raises ConfigError."""
+    roster = checked_roster(config)
+    addresses = addresses_here(config, roster)
+    replicas: Counter[int] = Counter()
+    specs = []
+    places = []
+    for member in roster.members:
+        places.append((member.name, member.stage, replicas[member.stage]))
+        if member.name in addresses:
+            folder = str(config.site.folder / member.name)
+            address = addresses[member.name]
+            stage = member.stage if member.stage >= 0 else None
+            specs.append(participant_spec(config, member.name, stage, replicas[member.stage], folder, address))
+        replicas[member.stage] += 1
+    founders = tuple((member.peer_id, member.stage) for member in roster.members) if config.site.founds else ()
+    return [dataclasses.replace(spec, founders=founders, places=tuple(places)) for spec in specs]
+
+
+def site_genesis(config: RunConfig) -> Genesis | None:
+    """Return what the site knows of the beginning of its run; see `genesis_of`. Raises ConfigError."""
+    roster = site_roster(config)
+    known = list(authorities_in(config.site.folder, roster.members))
+    if not known:
+        return None
+    # A club's host may have changed, before this run or during it.
+    authority = next(filter(roster.is_signed_by, known), known[0])
+    return genesis_of(config, roster.members, authority, roster.signature)

@@ -1,0 +1,59 @@
+"""The roster of every release is read as today's, once its signature has been verified."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from orchestrator.config.loading import load
+from orchestrator.config.roster import ROSTER, read_roster
+from orchestrator.config.run_config import ConfigError
+from orchestrator.migrations.rosters import BEFORE_0_12, OF_0_12
+from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.participants.site_tickets import site_genesis, site_specs
+from orchestrator.run.preparation.resolve import resolve_config
+from tests.releases.conftest import RELEASES, only
+
+INVITATION = Path("invitation")
+SIGNED = [name for name in RELEASES if name != "0275dc1"]
+
+
+@only(*SIGNED)
+def test_an_earlier_roster_says_what_it_has_said(release):
+    stored = json.loads((INVITATION / ROSTER).read_text())
+    roster = read_roster(INVITATION, verify=True)
+    assert roster.is_signed_by((INVITATION / "owner/ca.pem").read_bytes())
+    assert vars(roster.data) == stored["data"]
+    assert roster.settings.get("train.steps") == stored.get("sizes", {}).get("steps")
+    assert roster.version == (OF_0_12 if release.name == "ef80db7c" else BEFORE_0_12)
+
+
+@only(*SIGNED, "roster_2")
+def test_a_stored_roster_with_exchanged_stages_is_refused(release):
+    stored = json.loads((INVITATION / ROSTER).read_text())
+    for member in stored["members"]:
+        member["stage"] = 1 - member["stage"]
+    (INVITATION / ROSTER).write_text(json.dumps(stored))
+    with pytest.raises(ConfigError, match="has not signed"):
+        read_roster(INVITATION, verify=True)
+
+
+@only("ef80db7c")
+def test_the_model_and_the_separator_of_an_earlier_roster_become_settings(release):
+    stored = json.loads((INVITATION / ROSTER).read_text())
+    (INVITATION / ROSTER).write_text(json.dumps(stored | {"separator_id": 7, "model": {"model.hidden_size": 48}}))
+    settings = read_roster(INVITATION, verify=True).settings
+    assert (settings["model.separator_id"], settings["model.hidden_size"]) == (7, 48)
+
+
+@only("roster_2")
+def test_a_site_without_the_corpus_starts_from_a_roster_of_version_2(release):
+    site = ["mesh.invitation_dir=invitation", "mesh.participants=[calm-kestrel]", "data.source=none"]
+    config = resolve_config(load("run.yaml", [*site, "train.seq_len=auto", f"checkpoint.url={release}/store"]))
+    config = resolve_checkpoint(config)
+    (spec,) = site_specs(config)
+    assert (spec.run_id, spec.name, spec.stage.index, spec.train.seq_len) == ("fixture", "calm-kestrel", 1, 512)
+    assert config.checkpoint.trustees == [read_roster(INVITATION, verify=True).sealed.keys["owner"]]
+    site_genesis(config).check((INVITATION / "rapid-goose/ca.pem").read_text())
