@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cache
 from typing import Self
 
+import jinja2
 from rich.console import Console, Group
 from rich.live import Live
 from rich.progress_bar import ProgressBar
@@ -13,11 +15,10 @@ from rich.text import Text
 
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.format.text import flops, size
-from orchestrator.telemetry.page.html import document, page_header
-from orchestrator.telemetry.page.markup import tag
-from orchestrator.telemetry.page.page_style import REFRESH
+from orchestrator.telemetry.page.templating import page_environment, read_templates
 from orchestrator.telemetry.sinks.live_page import PageServer
 
+_SOURCES = read_templates("orchestrator.club")
 COLUMNS = ("name", "device", "memory", "speed", "uplink")
 HOW_TO_INVITE = "Invite each friend on your page, under Club, or with `tessera ticket --name Ada`."
 FOLLOW = "The members' commands follow into the next run by themselves."
@@ -72,18 +73,21 @@ class LobbyView:
 
 def lobby_page(view: LobbyView) -> str:
     """Return the page. It refreshes itself, and so turns into the run's page when that takes its address."""
-    cell = "text-align:left;padding:4px 28px 4px 0;white-space:nowrap"
-    rows = [tag("tr", *(tag("td", one, style=cell) for one in row)) for row in view.rows]
-    table = tag("table", tag("tr", *(tag("th", one, style=cell) for one in COLUMNS)), *rows)
-    bar = tag("progress", value=round(100 * view.covered), max=100, style="width:100%")
-    before, command, after = HOW_TO_INVITE.split("`")
-    invite = tag("p", before, tag("code", command), after, style="margin-bottom:0")
-    sections = [
-        page_header(view.run_id, f"Friends connect to {view.address}", view.model, "waiting"),
-        tag("section", tag("h2", "What is missing"), bar, tag("p", view.state)),
-        tag("section", tag("h2", "Who has come"), tag("div", table, class_="scroll"), invite),
-    ]
-    return document(view.run_id, sections, REFRESH)
+    return _template().render(
+        run_id=view.run_id,
+        subtitle=f"Friends connect to {view.address}",
+        detail=view.model,
+        state="waiting",
+        is_live=True,
+        view=view,
+        columns=COLUMNS,
+        how_to_invite=HOW_TO_INVITE,
+    )
+
+
+@cache
+def _template() -> jinja2.Template:
+    return page_environment(_SOURCES).get_template("lobby.html")
 
 
 class LobbyDisplay:

@@ -10,10 +10,10 @@ from http.server import BaseHTTPRequestHandler
 
 from actors.inference.accounting.key_list import PREFIX
 from orchestrator.environment.output.own_account import is_own_account
-from orchestrator.inference.answering import talk_box
 from orchestrator.inference.gateway.own_requests import is_own_request
-from orchestrator.telemetry.page.markup import Markup
+from orchestrator.telemetry.page.templating import read_templates
 
+TALK_BOX = read_templates("orchestrator.inference.answering")
 PATHS = ("/v1/models", "/v1/completions", "/v1/chat/completions")
 MAX_BODY = 4 << 20
 ANSWER_S = 300.0
@@ -29,9 +29,9 @@ class PageProxy:
     key: str = field(repr=False)
     """The key with which the page gets in; empty if its user needs an API key."""
 
-    def content(self) -> tuple[Markup, str]:
+    def content(self) -> tuple[str, str]:
         """Return the chat box and its script."""
-        return talk_box.talk_box(), talk_box.SCRIPT
+        return TALK_BOX["talk_box.html"], TALK_BOX["talk_box.js"]
 
     def answer(self, request: BaseHTTPRequestHandler) -> None:
         """Answer a request as the gateway does. If the browser hangs up, so does this at the next token."""

@@ -9,9 +9,9 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from functools import cache
-from importlib.resources import files
 
 import jinja2
+from markupsafe import Markup
 
 from orchestrator.artifacts.shares.division import percent_text
 from orchestrator.artifacts.shares.lineage import ranges_text
@@ -20,15 +20,12 @@ from orchestrator.environment.output.plain_names import visible
 from orchestrator.open_run.public_page.folder import PREVIEW, SUMMARY, UPDATED, file_url
 from orchestrator.open_run.public_page.lab_texts import paragraphs, plain, summary_of, with_links
 from orchestrator.open_run.public_page.preview import HEIGHT, WIDTH
-from orchestrator.open_run.public_page.style import PUBLIC_STYLE
 from orchestrator.open_run.public_page.summary import NO_NEWS_S, Evaluation, Joining, Point, Row, Summary, silent_state
 from orchestrator.planning.machines.known_cards import GpuName, card_of, usable_gib
-from orchestrator.telemetry.format.text import count, scaled, size
+from orchestrator.telemetry.format.text import count, scaled
 from orchestrator.telemetry.incidents.incident import about
 from orchestrator.telemetry.page.charts import Series, change_marks, line_chart, mark_legend
-from orchestrator.telemetry.page.markup import Markup, text
-from orchestrator.telemetry.page.mesh_picture import stage_class
-from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
+from orchestrator.telemetry.page.templating import page_environment, read_templates
 
 MAX_ROWS = 1000
 """The page shows no later rows. `run.json` has those of accounts that compute now, and all once the run has ended."""
@@ -50,12 +47,7 @@ EXPLANATIONS = {
     "stopping": "The run completes the work under way, and saves the model. The figures are not final yet.",
     "stopped": "No machine computes. The lab can resume the run.",
 }
-_SOURCES = {
-    file.name: file.read_text(encoding="utf-8")
-    for file in (files("orchestrator.open_run.public_page") / "templates").iterdir()
-    if file.name.endswith((".html", ".js"))
-}
-"""The templates are read with the code that fills them. An upgrade replaces their files under a running driver."""
+_SOURCES = read_templates("orchestrator.open_run.public_page")
 
 
 def render_public_page(run: Summary) -> str:
@@ -87,29 +79,17 @@ def render_public_page(run: Summary) -> str:
 
 @cache
 def _templates() -> jinja2.Environment:
-    templates = jinja2.Environment(
-        loader=jinja2.DictLoader(_SOURCES),
-        autoescape=True,
-        finalize=lambda value: text(value) if type(value) is str else value,  # also what no HTML may hold
-        undefined=jinja2.StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-        keep_trailing_newline=True,
-    )
+    templates = page_environment(_SOURCES)
     templates.filters.update(
         about=about,
         cells=row_cells,
         change_legend=lambda changes: mark_legend(change_marks(changes)),
-        grouped="{:,}".format,
         large=_large,
         of=_number,
         paragraphs=paragraphs,
         plain=plain,
         ranges=ranges_text,
-        rounded=count,
         silent_state=silent_state,
-        size=size,
-        stage_class=stage_class,
         summary=summary_of,
         visible=visible,
         with_links=with_links,
@@ -121,8 +101,6 @@ def _templates() -> jinja2.Environment:
         MAX_SQUARES=MAX_SQUARES,
         NO_NEWS_S=NO_NEWS_S,
         POLICY=POLICY,
-        SCRIPT=Markup(SCRIPT),
-        STYLE=Markup(STYLE + PUBLIC_STYLE),
         SUMMARY=SUMMARY,
         UNKNOWN_URL=UNKNOWN_URL,
         UPDATED=UPDATED,

@@ -7,10 +7,12 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from markupsafe import Markup
+
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.text import split, trimmed
-from orchestrator.telemetry.page.markup import Markup, join, svg, tag, tooltip
+from orchestrator.telemetry.page.templating import render
 
 WIDTH = 600.0
 HEIGHT = 250.0
@@ -32,6 +34,7 @@ MARKS = {
     "spiked": "rollback after a spike",
 }
 """Each kind of mark, which is its CSS class, and its name. Of marks at one step, the last kind gives the colour."""
+_NO_DATA = Markup('<p class="empty">No data.</p>')
 NOISY = 60
 """From this many points on a line is drawn faintly, under its moving average."""
 
@@ -104,6 +107,33 @@ class Mark:
     sentence: str
 
 
+@dataclass(frozen=True)
+class _Curve:
+    css: str
+    lines: list[tuple[str, str]]
+    """The points and the CSS classes of each polyline."""
+    dots: list[tuple[float, float]]
+    radius: float
+
+
+@dataclass(frozen=True)
+class _Band:
+    """An invisible column that shows a tooltip under the pointer."""
+
+    left: float
+    width: float
+    tooltip: str
+
+
+@dataclass(frozen=True)
+class _Bar:
+    x: float
+    width: float
+    layers: list[tuple[float, float, str]]
+    """The top, the height and the CSS class of each layer."""
+    band: _Band
+
+
 def line_chart(
     series: Sequence[Series],
     label: str,
@@ -115,16 +145,11 @@ def line_chart(
     """Series as lines on common axes, with marks at some steps; an empty chart says so. Values must be finite."""
     values = [y for s in series for _, y in s.points]
     if not values:
-        return tag("p", "No data.", class_="empty")
+        return _NO_DATA
     across, up = _scales(series, padded(min(values), max(values), zero=zero))
-    return svg(
-        WIDTH,
-        HEIGHT,
-        label,
-        _axes(across, up, write),
-        *(_line(s, across, up) for s in series),
-        _bands(series, across, write),
-        _marks(marks, across),
+    curves = [_curve(s, across, up) for s in series]
+    return _chart(
+        label, across, up, write, curves=curves, bands=_bands(series, across, write), marks=_marks(marks, across)
     )
 
 
@@ -139,25 +164,16 @@ def mark_legend(marks: Sequence[Mark]) -> list[tuple[str, str]]:
     return [(name, kind) for kind, name in MARKS.items() if kind in kinds]
 
 
-def _marks(marks: Sequence[Mark], across: Scale) -> Markup:
-    """A line at the first step after each mark. Marks of one step share a tooltip, since one hides the other."""
+def _marks(marks: Sequence[Mark], across: Scale) -> list[tuple[float, str, str]]:
+    """Return the place, kind and tooltip of each line. Marks of one step share a line, since one hides the other."""
     lines = []
     shown = [mark for mark in marks if across.low <= mark.after_step + 1 <= across.high]
     shown.sort(key=lambda mark: (mark.after_step, list(MARKS).index(mark.kind)))
     for step, group in itertools.groupby(shown, lambda mark: mark.after_step):
         same = list(group)
-        x = across(step + 1)
-        lines.append(
-            tag(
-                "g",
-                tooltip("\n".join([f"after step {step}", *(visible(mark.sentence) for mark in same)])),
-                tag("line", x1=x, x2=x, y1=TOP, y2=HEIGHT - BOTTOM),
-                tag("path", d=f"M{x - 5:.1f} {TOP - 8:g}h10l-5 9z"),
-                tag("rect", x=x - 4, y=0, width=8, height=HEIGHT - BOTTOM, class_="band"),
-                class_=f"change {same[-1].kind}",
-            )
-        )
-    return join(lines[-MAX_MARKS:])
+        tooltip = "\n".join([f"after step {step}", *(visible(mark.sentence) for mark in same)])
+        lines.append((across(step + 1), same[-1].kind, tooltip))
+    return lines[-MAX_MARKS:]
 
 
 def _scales(series: Sequence[Series], height: tuple[float, float]) -> tuple[Scale, Scale]:
@@ -166,43 +182,37 @@ def _scales(series: Sequence[Series], height: tuple[float, float]) -> tuple[Scal
     return across, Scale(*height, HEIGHT - BOTTOM, TOP)
 
 
-def _axes(across: Scale, up: Scale, write: Callable[[float], str]) -> Markup:
-    parts: list[str] = []
-    for value in ticks(up.low, up.high):
-        y = up(value)
-        parts.append(tag("line", x1=LEFT, x2=WIDTH - RIGHT, y1=y, y2=y, class_="grid"))
-        parts.append(tag("text", trimmed(write(value)), x=LEFT - 8, y=y + 4, class_="tick end"))
-    parts += [
-        tag("text", str(step), x=across(step), y=HEIGHT - BOTTOM + 17, class_=f"tick {_anchor(across(step))}")
-        for step in whole_ticks(math.ceil(across.low), int(across.high))
-    ]
-    parts.append(tag("text", "step", x=WIDTH - RIGHT, y=HEIGHT - 3, class_="tick end unit"))
-    return join(parts)
+def _chart(
+    label: str,
+    across: Scale,
+    up: Scale,
+    write: Callable[[float], str],
+    *,
+    curves: Sequence[_Curve] = (),
+    bands: Sequence[_Band] = (),
+    marks: Sequence[tuple[float, str, str]] = (),
+    bars: Sequence[_Bar] = (),
+) -> Markup:
+    frame = {"WIDTH": WIDTH, "HEIGHT": HEIGHT, "LEFT": LEFT, "RIGHT": RIGHT, "TOP": TOP, "BOTTOM": BOTTOM}
+    grid = [(up(value), trimmed(write(value))) for value in ticks(up.low, up.high)]
+    steps = [(across(step), step) for step in whole_ticks(math.ceil(across.low), int(across.high))]
+    return render(
+        "chart.html", label=label, grid=grid, steps=steps, curves=curves, bands=bands, marks=marks, bars=bars, **frame
+    )
 
 
-def _anchor(x: float) -> str:
-    """Centred, unless the text would leave the picture."""
-    return "end" if x > WIDTH - RIGHT - 14 else "mid"
-
-
-def _line(series: Series, across: Scale, up: Scale) -> Markup:
+def _curve(series: Series, across: Scale, up: Scale) -> _Curve:
     places = [(across(x), up(y)) for x, y in series.points]
-    parts: list[str] = []
-    if len(places) > 1:
-        noisy = len(places) >= NOISY and not series.dots
-        parts.append(_polyline(places, f"curve {series.css}{' faint' if noisy else ' thin' if series.dots else ''}"))
-        if noisy:
-            parts.append(
-                _polyline(
-                    _smooth([places[i] for i in samples([x - 1 for x, _ in series.points], series.every)]),
-                    f"curve {series.css}",
-                )
-            )
+    lines = []
+    if len(places) >= NOISY and not series.dots:
+        fair = [places[i] for i in samples([x - 1 for x, _ in series.points], series.every)]
+        lines = [(_points(places), f"{series.css} faint"), (_points(_smooth(fair)), series.css)]
+    elif len(places) > 1:
+        lines = [(_points(places), f"{series.css} thin" if series.dots else series.css)]
+    dots = []
     if series.dots or len(places) == 1:
         dots = places[:: -math.ceil(len(places) / MANY_DOTS)][::-1] if len(places) > MAX_DOTS else places
-        radius = 3.2 if len(dots) <= MANY_DOTS else 2.0
-        parts += [tag("circle", cx=x, cy=y, r=radius, class_=f"dot {series.css}") for x, y in dots]
-    return join(parts)
+    return _Curve(series.css, lines, dots, radius=3.2 if len(dots) <= MANY_DOTS else 2.0)
 
 
 def samples(steps: Sequence[int], every: int) -> list[int]:
@@ -211,8 +221,8 @@ def samples(steps: Sequence[int], every: int) -> list[int]:
     return [i for i, step in enumerate(steps) if i in (0, last) or step // every != steps[i - 1] // every]
 
 
-def _polyline(places: Sequence[tuple[float, float]], css: str) -> Markup:
-    return tag("polyline", points=" ".join(f"{x:.1f},{y:.1f}" for x, y in places), class_=css)
+def _points(places: Sequence[tuple[float, float]]) -> str:
+    return " ".join(f"{x:.1f},{y:.1f}" for x, y in places)
 
 
 def _smooth(places: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
@@ -226,8 +236,7 @@ def _smooth(places: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
     return smooth
 
 
-def _bands(series: Sequence[Series], across: Scale, write: Callable[[float], str]) -> Markup:
-    """Invisible columns that show the values under the pointer."""
+def _bands(series: Sequence[Series], across: Scale, write: Callable[[float], str]) -> list[_Band]:
     lines: dict[int, list[str]] = {}
     for s in series:
         for x, y in s.points:
@@ -235,18 +244,10 @@ def _bands(series: Sequence[Series], across: Scale, write: Callable[[float], str
     every = math.ceil(len(lines) / MAX_BANDS)
     steps = [x for i, x in enumerate(sorted(lines)) if i % every == 0 or len(lines[x]) > 1]
     middles = [LEFT, *(across((a + b) / 2) for a, b in itertools.pairwise(steps)), WIDTH - RIGHT]
-    return join(
-        tag(
-            "rect",
-            tooltip("\n".join([f"step {step}", *lines[step]])),
-            x=left,
-            y=TOP,
-            width=max(right - left, 0.1),
-            height=HEIGHT - TOP - BOTTOM,
-            class_="band",
-        )
+    return [
+        _Band(left, max(right - left, 0.1), "\n".join([f"step {step}", *lines[step]]))
         for step, left, right in zip(steps, middles, middles[1:], strict=False)
-    )
+    ]
 
 
 def stacked_bars(
@@ -261,7 +262,7 @@ def stacked_bars(
     Of a thinned series, each step stands for its interval of `every` steps.
     """
     if not steps:
-        return tag("p", "No data.", class_="empty")
+        return _NO_DATA
     bins = split(range(len(steps)), MAX_BARS)
     means = [[sum(values[i] for i in part) / len(part) for part in bins] for _, _, values in layers]
     tallest = max(sum(column) for column in zip(*means, strict=True))
@@ -276,7 +277,7 @@ def stacked_bars(
         head = f"step {first}" if first == last else f"steps {first}–{last}, {'mean' if every == 1 else 'sample'}"
         rows = [(name, css, means[k][n]) for k, (name, css, _) in enumerate(layers)]
         bars.append(_bar(rows, left, right, up, head, write))
-    return svg(WIDTH, HEIGHT, label, _axes(across, up, write), *bars)
+    return _chart(label, across, up, write, bars=bars)
 
 
 def _bar(
@@ -286,16 +287,15 @@ def _bar(
     up: Scale,
     head: str,
     write: Callable[[float], str],
-) -> Markup:
+) -> _Bar:
     width = min(right - left, 48.0)
     gap = 1.5 if width > 6 else 0.0
     x = (left + right - width) / 2 + gap / 2
-    parts: list[str] = [tooltip("\n".join([head, *(f"{name} {write(value)}" for name, _, value in rows)]))]
+    layers = []
     base = 0.0
     for _, css, value in rows:
         top = up(base + value)
-        bottom = up(base)
-        parts.append(tag("rect", x=x, y=top, width=width - gap, height=max(bottom - top, 0.0), class_=f"fill {css}"))
+        layers.append((top, max(up(base) - top, 0.0), css))
         base += value
-    parts.append(tag("rect", x=left, y=TOP, width=right - left, height=HEIGHT - TOP - BOTTOM, class_="band"))
-    return tag("g", *parts)
+    tooltip = "\n".join([head, *(f"{name} {write(value)}" for name, _, value in rows)])
+    return _Bar(x, width - gap, layers, _Band(left, right - left, tooltip))

@@ -1,4 +1,4 @@
-"""`report.html`: the report as one self-contained page."""
+"""`report.html`: the report as one self-contained page. This module computes what `templates/report.html` shows."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import json
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
-from actors.steps.consensus.contributors import public_name
+from markupsafe import Markup
+
 from orchestrator.environment.output.evaluations import COLUMNS, Figure
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.states import look_of
@@ -23,10 +25,9 @@ from orchestrator.telemetry.page.charts import (
     samples,
     stacked_bars,
 )
-from orchestrator.telemetry.page.markup import Markup, join, svg, tag
-from orchestrator.telemetry.page.mesh_picture import mesh_picture, stage_class
-from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
-from orchestrator.telemetry.page.tiles import is_hosted, microbatches, tiles, trains
+from orchestrator.telemetry.page.mesh_picture import mesh_picture
+from orchestrator.telemetry.page.templating import render
+from orchestrator.telemetry.page.tiles import is_hosted, microbatches, tile_rows, trains
 from orchestrator.telemetry.page.timeline import (
     ACTIVITIES,
     GLYPHS,
@@ -38,7 +39,6 @@ from orchestrator.telemetry.page.timeline import (
     tone,
 )
 
-TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
 PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("control", "control-bytes"))
 PREFERENCES = {
     "margin": ("How much more the chosen answer has gained than the rejected one, times beta.", "{:.3g}"),
@@ -56,63 +56,99 @@ MAX_MEMBER_MARKS = 30
 DAY_S = 86_400
 
 
-def render_page(report: Mapping[str, Any], more_script: str = "", box: Markup | None = None) -> str:
-    """Return the page of a report, given the content of report.json, a script to add, and a box below the figures."""
-    return document(report["run_id"], _sections(report, box), more_script)
+@dataclass(frozen=True)
+class _Banner:
+    text: str
+    is_failure: bool = False
 
 
-def document(run_id: str, sections: Sequence[Markup], more_script: str = "") -> str:
-    """Return a page with these sections."""
-    head = tag(
-        "head",
-        tag("meta", charset="utf-8"),
-        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
-        tag("title", f"{run_id} · Tessera"),
-        tag("style", Markup(STYLE)),
-    )
-    body = tag("body", tag("main", *sections), tag("script", Markup(SCRIPT + more_script)))
-    return f"<!doctype html>\n{tag('html', head, body, lang='en')}\n"
+@dataclass(frozen=True)
+class _Section:
+    """A section of the page that consists of one picture."""
+
+    title: str
+    hint: str
+    legend: Sequence[tuple[str, str]]
+    """The name and the CSS class of each colour."""
+    picture: Markup
 
 
-def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
-    parts = [_header(report), _banner(report), tiles(report)]
-    parts += [box] if box else []
-    parts += [tag("p", text, class_="hint") for text in _coverage(report)]
-    if report.get("evaluations"):
-        parts.append(_evaluations([Figure(**one) for one in report["evaluations"]]))
-    if report["participants"]:
-        parts.append(_mesh(report))
-    if trains(report):
-        parts.append(tag("div", _loss(report), _throughput(report), class_="pair"))
-        if report["config"].get("train", {}).get("objective") == "dpo":
-            parts.append(tag("div", *(_preference(report, name) for name in PREFERENCES), class_="pair"))
-        if report["participants"] or any(report["totals"]["boundary_bytes_by_boundary"].values()):
-            parts.append(tag("div", _bytes(report), _counted(report), class_="pair"))
-    if any(participant["profile"] for participant in report["participants"]):
-        parts.append(_time(report))
+@dataclass(frozen=True)
+class _Tally:
+    name: str
+    stage: int | None
+    microbatches: int
+    percent: float
+    """The length of its bar."""
+    tooltip: str
+
+
+def render_page(report: Mapping[str, Any], *, is_live: bool = False, panel: str = "", panel_script: str = "") -> str:
+    """Return the page of a report.
+
+    Args:
+        report: the content of report.json.
+        is_live: whether the page fetches its newest version every few seconds.
+        panel: trusted HTML to show below the key figures.
+        panel_script: its trusted script.
+    """
+    participants = report["participants"]
+    has_traffic = trains(report) and (participants or any(report["totals"]["boundary_bytes_by_boundary"].values()))
+    timings = []
+    if any(participant["profile"] for participant in participants):
+        timings.append(_time(report))
     if report["timeline"] is not None:
-        parts.append(_step(report))
-    if report["participants"]:
-        hint = "Colour shows the stage; pale while joining, dotted while absent. "
-        hint += "✕ problem, ▲ problem that has passed, ◆ other event."
-        parts.append(_section("Participants over time", hint, timeline(report)))
-    if lines := report.get("data"):
-        parts.append(_section("Data", "", join([tag("p", line) for line in lines])))
-    return [*parts, _incidents(report), _details(report), _footer(report)]
+        timings.append(_step(report))
+    page = render(
+        "report.html",
+        **_header(report),
+        report=report,
+        is_live=is_live,
+        panel=Markup(panel),
+        panel_script=Markup(panel_script),
+        banner=_banner(report),
+        tile_rows=tile_rows(report),
+        coverage=_coverage(report),
+        evaluations=[Figure(**figure) for figure in (report.get("evaluations") or [])[-MAX_FIGURES:]],
+        evaluation_columns=COLUMNS,
+        mesh=_mesh(report) if participants else None,
+        curves=_curves(report),
+        traffic=_bytes(report) if has_traffic else None,
+        tallies=_counted(report) if has_traffic else [],
+        timings=timings,
+        timeline=timeline(report) if participants else None,
+        incidents=_incidents(report),
+        incidents_hint=_incidents_hint(report),
+        glyphs=GLYPHS,
+        holdings="\n".join(map(_holding, participants)),
+        settings=json.dumps(_shown_settings(report["config"]), indent=2, ensure_ascii=False),
+        versions="\n".join(f"{name:<14} {value or '–'}" for name, value in report["versions"].items()),
+    )
+    return str(page)
 
 
-def _banner(report: Mapping[str, Any]) -> Markup:
+def _curves(report: Mapping[str, Any]) -> list[tuple[_Section, _Section]]:
+    """Return the charts over steps, in pairs that stand side by side."""
+    if not trains(report):
+        return []
+    pairs = [(_loss(report), _throughput(report))]
+    if report["config"].get("train", {}).get("objective") == "dpo":
+        pairs.append((_preference(report, "margin"), _preference(report, "accuracy")))
+    return pairs
+
+
+def _banner(report: Mapping[str, Any]) -> _Banner | None:
     """Say why the run has ended, or what it waits for. Only a failure is red."""
     outcome = report["totals"]["outcome"]
     text = report["totals"]["failure"]
     if text and outcome == "stopped":
-        return tag("div", text if text.startswith(outcome) else f"stopped: {text}", class_="failure calm")
+        return _Banner(text if text.startswith(outcome) else f"stopped: {text}")
     if text:
-        return tag("div", text, class_="failure")
+        return _Banner(text, is_failure=True)
     if not (text := report.get("progress", {}).get("waiting")):
-        return Markup()
+        return None
     calm = " The run goes on by itself when they are here." * (is_hosted(report) and text.startswith("waiting for"))
-    return tag("div", f"{text[0].upper()}{text[1:]}.{calm}", class_="failure calm")
+    return _Banner(f"{text[0].upper()}{text[1:]}.{calm}")
 
 
 def _coverage(report: Mapping[str, Any]) -> list[str]:
@@ -150,41 +186,25 @@ def _every_with_history(report: Mapping[str, Any]) -> int:
     return max([_every(report), *(later - earlier for earlier, later in pairwise(steps))])
 
 
-def _section(title: str, hint: str, *content: str) -> Markup:
-    return tag("section", tag("h2", title), tag("p", hint, class_="hint") if hint else "", *content)
-
-
-def _header(report: Mapping[str, Any]) -> Markup:
+def _header(report: Mapping[str, Any]) -> dict[str, str]:
     """A run that is killed cannot say so, so the state of one that has not ended always has its time."""
     outcome = report["totals"]["outcome"]
     written = _date(report.get("written") or time_range(report)[1])
     subtitle = f"started {_date(report['started'])}, {'ended' if outcome else 'report written'} {written}"
     state = "waiting" if report.get("progress", {}).get("waiting", "").startswith("waiting") else "running"
-    return page_header(report["run_id"], subtitle, report["command"], outcome or f"{state} as of {written}")
+    return {
+        "run_id": report["run_id"],
+        "subtitle": subtitle,
+        "detail": report["command"],
+        "state": outcome or f"{state} as of {written}",
+    }
 
 
 def _date(unix: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix))
 
 
-def page_header(run_id: str, subtitle: str, detail: str, outcome: str) -> Markup:
-    """Return the logo, the name of a run with two lines below it, and its state."""
-    squares = [
-        tag("rect", x=x * 11 + 1, y=y * 11 + 1, width=9, height=9, rx=2, class_=f"logo {stage_class(x + y)}",
-            style="fill:var(--stage)")
-        for x in range(3) for y in range(3)
-    ]  # fmt: skip
-    command = tag("div", detail, class_="sub command", title=detail)
-    title = tag("div", tag("h1", run_id), tag("div", subtitle, class_="sub"), command, class_="title")
-    chip = tag("span", outcome, class_=f"chip {TONES.get(outcome, 'note')}")
-    return tag("header", svg(34, 34, "Tessera", *squares), title, chip)
-
-
-def _legend(entries: Sequence[tuple[str, str]]) -> Markup:
-    return tag("div", *(tag("span", tag("i", class_=css), name) for name, css in entries), class_="legend")
-
-
-def _mesh(report: Mapping[str, Any]) -> Markup:
+def _mesh(report: Mapping[str, Any]) -> _Section:
     steps = report["steps"]
     trained = report["totals"]["steps"]
     speed = steps[-1]["throughput"] if steps else {}
@@ -194,10 +214,10 @@ def _mesh(report: Mapping[str, Any]) -> Markup:
     entries = [("activations and their gradients", "boundary-bytes")]
     entries += [(f"gradient averaging, {size(average)} per step", "averaging-bytes")] if average else []
     members = [one | {"state": look_of(one["state"], hosted=is_hosted(report))[0]} for one in report["participants"]]
-    picture = tag("div", mesh_picture(members, speed, mean), class_="scroll")
+    picture = mesh_picture(members, speed, mean)
     devices = Counter(one["devices"] for one in report["participants"] if one.get("devices"))
     hint = "; ".join(f"{number} on {name}" for name, number in devices.most_common(MAX_DEVICE_KINDS))
-    return _section("The mesh", hint and f"Participants: {hint}.", _legend(entries), picture)
+    return _Section("The mesh", hint and f"Participants: {hint}.", entries, picture)
 
 
 def _marks(report: Mapping[str, Any]) -> list[Mark]:
@@ -209,7 +229,7 @@ def _marks(report: Mapping[str, Any]) -> list[Mark]:
     return [*members[-MAX_MEMBER_MARKS:], *change_marks(ShownChange(**one) for one in report.get("changes", ()))]
 
 
-def _loss(report: Mapping[str, Any]) -> Markup:
+def _loss(report: Mapping[str, Any]) -> _Section:
     history = report.get("history", [])
     training = [(step["step"] + 1, step["loss"]) for step in (*history, *report["steps"]) if step["loss"] is not None]
     held_out = [(step["step"], step["validation_loss"]) for step in history if step["validation_loss"] is not None]
@@ -222,11 +242,11 @@ def _loss(report: Mapping[str, Any]) -> Markup:
     precise = [s for s in series if s.points]
     marks = _marks(report)
     chart = line_chart(precise, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y), marks=marks)
-    legend = _legend([("training", "loss"), ("validation, held-out text", "held"), *mark_legend(marks)])
-    return _section(f"Loss, {loss_unit(dict(report['config']))}", "", legend, tag("div", chart, class_="chart"))
+    legend = [("training", "loss"), ("validation, held-out text", "held"), *mark_legend(marks)]
+    return _Section(f"Loss, {loss_unit(dict(report['config']))}", "", legend, chart)
 
 
-def _preference(report: Mapping[str, Any], name: str) -> Markup:
+def _preference(report: Mapping[str, Any], name: str) -> _Section:
     hint, form = PREFERENCES[name]
     training = [(step["step"] + 1, step[name]) for step in report["steps"] if step.get(name) is not None]
     held_out = [(point["step"], point[name]) for point in report["validation"] if point.get(name) is not None]
@@ -235,18 +255,11 @@ def _preference(report: Mapping[str, Any], name: str) -> Markup:
         Series("validation", "held", held_out, dots=True),
     )
     chart = line_chart([one for one in series if one.points], f"{name.capitalize()} over steps", form.format)
-    legend = _legend([("training", "loss"), ("validation, held-out pairs", "held")])
-    return _section(name.capitalize(), hint, legend, tag("div", chart, class_="chart"))
+    legend = [("training", "loss"), ("validation, held-out pairs", "held")]
+    return _Section(name.capitalize(), hint, legend, chart)
 
 
-def _evaluations(figures: Sequence[Figure]) -> Markup:
-    head = tag("thead", tag("tr", *(tag("th", name) for name in ("step", *COLUMNS))))
-    rows = [tag("tr", *(tag("td", cell) for cell in (f"{one.step:,}", *one.cells))) for one in figures[-MAX_FIGURES:]]
-    hint = "Measured by tessera eval. The base model is the one that the training started from; ± is a standard error."
-    return _section("Evaluations", hint, tag("div", tag("table", head, tag("tbody", *rows)), class_="figures"))
-
-
-def _throughput(report: Mapping[str, Any]) -> Markup:
+def _throughput(report: Mapping[str, Any]) -> _Section:
     points = [(step["step"] + 1, step["tokens_per_s"]) for step in report.get("history", ()) if step["tokens_per_s"]]
     points += [
         (step["step"] + 1, step["tokens"] / step["seconds"])
@@ -256,38 +269,29 @@ def _throughput(report: Mapping[str, Any]) -> Markup:
     series = [Series("tokens/s", "speed", points, every=_every_with_history(report))] if points else []
     marks = _marks(report)
     chart = line_chart(series, "Tokens per second over steps", count, zero=True, marks=marks)
-    legend = _legend([("trained tokens / duration of the step", "speed"), *mark_legend(marks)])
-    return _section("Throughput, tokens/s", "", legend, tag("div", chart, class_="chart"))
+    legend = [("trained tokens / duration of the step", "speed"), *mark_legend(marks)]
+    return _Section("Throughput, tokens/s", "", legend, chart)
 
 
-def _bytes(report: Mapping[str, Any]) -> Markup:
+def _bytes(report: Mapping[str, Any]) -> _Section:
     steps = [report["steps"][i] for i in samples([one["step"] for one in report["steps"]], _every(report))]
     stack = [(name, css, [step[f"{name}_bytes"] for step in steps]) for name, css in PURPOSES]
     chart = stacked_bars([step["step"] + 1 for step in steps], stack, "Bytes per step by purpose", size, _every(report))
-    return _section("Bytes per step", "", _legend(PURPOSES), tag("div", chart, class_="chart"))
+    return _Section("Bytes per step", "", PURPOSES, chart)
 
 
-def _counted(report: Mapping[str, Any]) -> Markup:
+def _counted(report: Mapping[str, Any]) -> list[_Tally]:
     sums = {member["name"]: 0 for member in report["participants"]} | microbatches(report)
     stage = {member["name"]: member["stage"] for member in report["participants"]}
     most = max(sums.values(), default=0) or 1
-    rows = [
-        tag(
-            "div",
-            tag("b", public_name(name)),
-            tag("div", tag("div", class_="full", style=f"width:{sums[name] / most * 100:.1f}%")),
-            tag("span", f"{sums[name]:,}"),
-            class_=f"tally {stage_class(stage.get(name, 0))}",
-            title=f"{name}\nstage {stage.get(name, '–')}\n{sums[name]:,} microbatches counted",
-        )
-        for name in sorted(sums, key=lambda name: (stage.get(name, -1), name))
-    ]
-    hint = "Microbatches whose gradients were averaged, over all steps. Colour shows the stage."
-    content = tag("div", *rows, class_="tallies") if rows else tag("p", "No data yet.", class_="empty")
-    return _section("Microbatches counted", hint, content)
+    tallies = []
+    for name in sorted(sums, key=lambda name: (stage.get(name, -1), name)):
+        tooltip = f"{name}\nstage {stage.get(name, '–')}\n{sums[name]:,} microbatches counted"
+        tallies.append(_Tally(name, stage.get(name), sums[name], sums[name] / most * 100, tooltip))
+    return tallies
 
 
-def _time(report: Mapping[str, Any]) -> Markup:
+def _time(report: Mapping[str, Any]) -> _Section:
     bottleneck = report["bottleneck"]
     hint = f"{bottleneck['sentence']}." if bottleneck is not None else ""
     are_recent = ["recent" in one["profile"] for one in report["participants"] if one["profile"]]
@@ -295,11 +299,11 @@ def _time(report: Mapping[str, Any]) -> Markup:
         hint += " The bars show the steps since the participants last changed."
         if not all(are_recent):
             hint += " Pale ones show earlier steps."
-    legend = _legend([(text, f"time-{name}") for name, text in ACTIVITIES.items()])
-    return _section("Where the time went", hint.strip(), legend, time_bars(report["participants"]))
+    legend = [(text, f"time-{name}") for name, text in ACTIVITIES.items()]
+    return _Section("Where the time went", hint.strip(), legend, time_bars(report["participants"]))
 
 
-def _step(report: Mapping[str, Any]) -> Markup:
+def _step(report: Mapping[str, Any]) -> _Section:
     schedule = report["config"].get("train", {}).get("schedule")
     title = "One step"
     hint = f"Step {report['timeline']['step'] + 1}"
@@ -310,62 +314,37 @@ def _step(report: Mapping[str, Any]) -> Markup:
         averaged = "weights"
     hint += f" with the schedule {schedule}" if schedule else ""
     hint += f", from the decision before it until the {averaged} are averaged."
-    return _section(title, hint, _legend(LEGEND), step_timeline(report["timeline"]))
+    return _Section(title, hint, LEGEND, step_timeline(report["timeline"]))
 
 
-def _incidents(report: Mapping[str, Any]) -> Markup:
+def _incidents(report: Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
+    """Return the time, step, tone and sentence of the newest incidents."""
     incidents = report["incidents"]
-    if not incidents:
-        return _section("What happened", "", tag("p", "Nothing unusual.", class_="empty"))
-    has_dates: bool = report["started"] // DAY_S < max(incident["began"] for incident in incidents) // DAY_S
+    has_dates = any(incident["began"] // DAY_S > report["started"] // DAY_S for incident in incidents)
+    rows = []
+    for incident in reversed(incidents[-MAX_INCIDENTS:]):
+        unix = incident.get("time", incident["began"])
+        date = time.strftime("%b %d, ", time.gmtime(unix)) if has_dates else ""
+        step = "" if incident.get("after_step") is None else f"{incident['after_step']:,}"
+        rows.append((date + moment(unix), step, tone(incident), incident["sentence"]))
+    return rows
 
-    def when(unix: float) -> str:
-        return time.strftime("%b %d, ", time.gmtime(unix)) * has_dates + moment(unix)
 
-    rows = [
-        tag(
-            "tr",
-            tag("td", when(incident.get("time", incident["began"]))),
-            tag("td", "" if incident.get("after_step") is None else f"{incident['after_step']:,}"),
-            tag("td", tag("span", GLYPHS[tone(incident)], class_=tone(incident))),
-            tag("td", incident["sentence"]),
-        )
-        for incident in reversed(incidents[-MAX_INCIDENTS:])
-    ]
-    table = tag(
-        "table",
-        tag("thead", tag("tr", *(tag("th", name) for name in ("time (UTC)", "after step", "", "event")))),
-        tag("tbody", *rows),
-    )
-    total = len(incidents) + report.get("series", {}).get("incidents_dropped", 0)
+def _incidents_hint(report: Mapping[str, Any]) -> str:
+    if not report["incidents"]:
+        return ""
+    total = len(report["incidents"]) + report.get("series", {}).get("incidents_dropped", 0)
     shown = f"; the last {MAX_INCIDENTS} of {total}" if total > MAX_INCIDENTS else ""
-    hint = f"Newest first{shown}. events.jsonl has every detail, as each participant reports it."
-    return _section("What happened", hint, tag("div", table, class_="rows"))
+    return f"Newest first{shown}. events.jsonl has every detail, as each participant reports it."
 
 
-def _details(report: Mapping[str, Any]) -> Markup:
-    def block(title: str, content: str) -> Markup:
-        return tag("details", tag("summary", title), tag("pre", content))
-
-    held = "\n".join(
-        f"{m['name']:<20} stage {m['stage']:<3} {count(m['parameters']):>7} parameters  {share(m['share']):>7}  "
-        f"{layers(m['first_layer'], m['last_layer'], m['embedding'], m['head'])}  {m.get('devices', '')}".rstrip()
-        for m in report["participants"]
-    )
-    blocks = [
-        block("Configuration", json.dumps(_shown_settings(report["config"]), indent=2, ensure_ascii=False)),
-        block("Versions", "\n".join(f"{name:<14} {value or '–'}" for name, value in report["versions"].items())),
-    ]
-    if report["command"]:
-        blocks.insert(0, tag("details", tag("summary", "Command"), tag("pre", report["command"], class_="wrap")))
-    if held:
-        blocks.insert(0, block("What each participant held", held))
-    return tag("section", join(blocks))
-
-
-def _footer(report: Mapping[str, Any]) -> Markup:
-    version = report["versions"].get("tessera") or ""
-    return tag("footer", f"Tessera {version} · {report['schema']} · data: report.json")
+def _holding(member: Mapping[str, Any]) -> str:
+    """Return a line that says which part of the model a participant held."""
+    held = layers(member["first_layer"], member["last_layer"], member["embedding"], member["head"])
+    return (
+        f"{member['name']:<20} stage {member['stage']:<3} {count(member['parameters']):>7} parameters  "
+        f"{share(member['share']):>7}  {held}  {member.get('devices', '')}"
+    ).rstrip()
 
 
 def _shown_settings(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -6,11 +6,13 @@ import itertools
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
-from actors.steps.consensus.contributors import public_name
-from orchestrator.telemetry.format.text import count, layers, share, shorten, size, split
-from orchestrator.telemetry.page.markup import Markup, join, svg, tag, text, tooltip
+from markupsafe import Markup
+
+from orchestrator.telemetry.format.text import count, layers, share, size, split
+from orchestrator.telemetry.page.templating import render, stage_class
 
 NODE_W = 128.0
 NODE_H = 46.0
@@ -24,37 +26,66 @@ BELOW = 28.0
 MAX_WIDTH = 1480.0
 ROWS = 8
 """Boxes in one column of a stage."""
-PALETTE = 8
-"""Number of stage colours. Further stages reuse them."""
 
 
 Stages = dict[int, list[Mapping[str, Any]]]
 
 
-def stage_class(stage: int) -> str:
-    """Return the CSS class of a stage's colour."""
-    return f"s{stage % PALETTE}"
+@dataclass(frozen=True)
+class _Node:
+    name: str
+    corner: tuple[float, float]
+    css: str
+    caption: str
+    tooltip: str
+
+
+@dataclass(frozen=True)
+class _Stage:
+    number: int
+    layers: str
+    centre: float
+    averaging: list[tuple[float, float, float]]
+    """The x, the top and the bottom of each link between two replicas."""
+    nodes: list[_Node]
+
+
+@dataclass(frozen=True)
+class _Boundary:
+    number: int
+    centre: tuple[float, float]
+    curves: list[str]
+    traffic: str
+    tooltip: str
+
+
+@dataclass(frozen=True)
+class _Band:
+    """One row of stages."""
+
+    stages: list[_Stage]
+    boundaries: list[_Boundary]
+    exits: list[str]
+    """The curves that lead out of the picture, towards the next row."""
+    width: float
+    height: float
 
 
 def mesh_picture(
     participants: Sequence[Mapping[str, Any]], speed: Mapping[str, float], boundaries: Mapping[int, float]
 ) -> Markup:
-    """Draw participants (entries of report.json) with their tokens/s and the mean bytes per step over each boundary."""
+    """Draw at least one participant of report.json, with tokens/s and the mean bytes per step over each boundary."""
     stages: Stages = defaultdict(list)
     for participant in participants:
         stages[participant["stage"]].append(participant)
-    if not stages:
-        return tag("p", "No participants: the whole model was trained in one process.", class_="empty")
-    bands = [_band(row, stages, speed, boundaries) for row in _rows(stages)]
-    width = max(band_width for _, band_width, _ in bands)
-    drawn = []
-    top = -BELOW
-    for content, _, height in bands:
-        top += BELOW
-        drawn.append(tag("g", content, transform=f"translate(0 {top:.0f})"))
-        top += height
-    style = f"min-width:{width * 0.72:.0f}px;max-width:{width * 1.25:.0f}px"
-    return svg(width, top, "The mesh: stages, participants and links", *drawn, style=style)
+    bands = []
+    bottom = -BELOW
+    for row in _rows(stages):
+        band = _band(row, stages, speed, boundaries)
+        bands.append((bottom + BELOW, band))
+        bottom += BELOW + band.height
+    width = max(band.width for _, band in bands)
+    return render("mesh.html", bands=bands, width=width, height=bottom, NODE_W=NODE_W, NODE_H=NODE_H)
 
 
 def _rows(stages: Stages) -> list[Sequence[int]]:
@@ -70,10 +101,7 @@ def _rows(stages: Stages) -> list[Sequence[int]]:
     return split(sorted(stages), rows)
 
 
-def _band(
-    row: Sequence[int], stages: Stages, speed: Mapping[str, float], boundaries: Mapping[int, float]
-) -> tuple[Markup, float, float]:
-    """One row of stages, its width and its height. Boundaries at its ends lead out of the picture."""
+def _band(row: Sequence[int], stages: Stages, speed: Mapping[str, float], boundaries: Mapping[int, float]) -> _Band:
     most = max(len(stages[stage]) for stage in row)
     height = HEAD + min(ROWS, most) * (NODE_H + GAP_Y) - GAP_Y + 8
     middle = HEAD + (height - 8 - HEAD) / 2
@@ -94,10 +122,11 @@ def _band(
         before = [(px + NODE_W, py) for px, py in linked if px == right]
         parts.append(_stage(stage, stages[stage], places, speed))
         x = right + NODE_W
+    exits = []
     if row[-1] < max(stages):
-        links += [tag("g", _curve((px, py + NODE_H / 2), (x + 40, middle)), class_="boundary") for px, py in before]
         x += 40
-    return join([*links, *parts]), x + MARGIN, height
+        exits = [_curve((px, py + NODE_H / 2), (x, middle)) for px, py in before]
+    return _Band(parts, links, exits, x + MARGIN, height)
 
 
 def _places(number: int, x: float, middle: float) -> list[tuple[float, float]]:
@@ -115,54 +144,33 @@ def _linked(members: Sequence[Mapping[str, Any]], places: Sequence[tuple[float, 
 
 def _stage(
     stage: int, members: Sequence[Mapping[str, Any]], places: Sequence[tuple[float, float]], speed: Mapping[str, float]
-) -> Markup:
+) -> _Stage:
     first = members[0]
     left = places[0][0]
     right = max(x for x, _ in places) + NODE_W
     what = layers(first["first_layer"], first["last_layer"], first["embedding"], first["head"])
-    centre = (left + right) / 2
-    heading = tag(
-        "g",
-        tooltip(f"stage {stage}: {what}"),
-        tag("text", f"stage {stage}", x=centre, y=16, class_="stage-name mid"),
-        tag("text", what.replace("embedding", "embed"), x=centre, y=33, class_="tick mid"),
-    )
-    rings = [_averaging(a, b) for a, b in itertools.pairwise(_linked(members, places)) if a[0] == b[0]]
+    averaging = [
+        (above[0] + NODE_W / 2, above[1] + NODE_H, below[1])
+        for above, below in itertools.pairwise(_linked(members, places))
+        if above[0] == below[0]
+    ]
     nodes = [_node(member, place, speed) for member, place in zip(members, places, strict=True)]
-    return join([heading, *rings, *nodes])
+    return _Stage(stage, what, (left + right) / 2, averaging, nodes)
 
 
-def _averaging(above: tuple[float, float], below: tuple[float, float]) -> Markup:
-    x = above[0] + NODE_W / 2
-    return tag(
-        "g",
-        tooltip("replicas of a stage average their gradients"),
-        *(tag("line", x1=x + d, x2=x + d, y1=above[1] + NODE_H, y2=below[1], class_="averaging") for d in (-5, 5)),
-    )
-
-
-def _node(member: Mapping[str, Any], place: tuple[float, float], speed: Mapping[str, float]) -> Markup:
-    x, y = place
+def _node(member: Mapping[str, Any], place: tuple[float, float], speed: Mapping[str, float]) -> _Node:
     name = str(member["name"])
     state = str(member.get("state", "active"))
     rate = speed.get(name) or member.get("tokens_per_s")
     css = f"node {stage_class(member['stage'])} {state if state in ('dead', 'left', 'away', 'joining') else ''}".strip()
     held = f"{count(member['parameters'])} parameters, {share(member['share'])} of the model"
-    second = f"{count(rate)} tokens/s" if state == "active" and rate else state
+    caption = f"{count(rate)} tokens/s" if state == "active" and rate else state
     lines = [name, f"stage {member['stage']}, {state}", held, f"{count(rate)} tokens/s"]
     if member.get("holder"):
-        second = "holder" if state == "active" else f"holder, {state}"
+        caption = "holder" if state == "active" else f"holder, {state}"
         lines[-1] = "holder: it computes only if nobody else of its stage can"
     lines += [member["devices"]] if member.get("devices") else []
-    return tag(
-        "g",
-        tooltip("\n".join(lines)),
-        tag("rect", x=x, y=y, width=NODE_W, height=NODE_H, rx=9, class_="box"),
-        tag("rect", x=x, y=y + 9, width=4, height=NODE_H - 18, rx=2, class_="mark"),
-        tag("text", shorten(public_name(name), 16), x=x + 14, y=y + 20, class_="name"),
-        tag("text", second, x=x + 14, y=y + 36, class_="tick"),
-        class_=css,
-    )
+    return _Node(name, place, css, caption, "\n".join(lines))
 
 
 def _boundary(
@@ -171,25 +179,18 @@ def _boundary(
     pill: tuple[float, float],
     boundary: int,
     sent: float | None,
-) -> Markup:
+) -> _Boundary:
     """Links from every node of one stage through the boundary's label to every node of the next."""
     px, py = pill
     half = NODE_H / 2
     curves = [_curve((x, y + half), (px, py)) for x, y in before] + [_curve((px, py), (x, y + half)) for x, y in after]
     label = f"{size(sent)}/step" if sent is not None else "–"
-    return tag(
-        "g",
-        tooltip(f"boundary {boundary}, between stages {boundary} and {boundary + 1}\nboth directions: {label}"),
-        *curves,
-        tag("rect", x=px - 49, y=py - 20, width=98, height=40, rx=20, class_="pill"),
-        tag("text", f"boundary {boundary}", x=px, y=py - 3, class_="tick mid"),
-        tag("text", text(label), x=px, y=py + 12, class_="pill-text mid"),
-        class_="boundary",
-    )
+    tooltip = f"boundary {boundary}, between stages {boundary} and {boundary + 1}\nboth directions: {label}"
+    return _Boundary(boundary, pill, curves, label, tooltip)
 
 
-def _curve(start: tuple[float, float], end: tuple[float, float]) -> Markup:
+def _curve(start: tuple[float, float], end: tuple[float, float]) -> str:
     x1, y1 = start
     x2, y2 = end
     bend = (x2 - x1) / 2
-    return tag("path", d=f"M{x1:.1f} {y1:.1f}C{x1 + bend:.1f} {y1:.1f} {x2 - bend:.1f} {y2:.1f} {x2:.1f} {y2:.1f}")
+    return f"M{x1:.1f} {y1:.1f}C{x1 + bend:.1f} {y1:.1f} {x2 - bend:.1f} {y2:.1f} {x2:.1f} {y2:.1f}"

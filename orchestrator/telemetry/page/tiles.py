@@ -3,31 +3,45 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.telemetry.format.padding import padding_remark
 from orchestrator.telemetry.format.states import ABSENT, group_name
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
-from orchestrator.telemetry.page.markup import Markup, join, tag
 
 MAX_TILES = 6
 """This many fit into one row."""
 
 
-def tiles(report: Mapping[str, Any]) -> Markup:
-    """Return tiles with loss, speed and size of a run."""
-    usual = (_own_work, _loss, _speed, _tokens, _participants, _share, _bytes)
-    rows = ((_steps, _time_left, _best, _accuracy, _scores, _model, _checkpoint, _requests), usual)
-    if not trains(report):
-        return _row(report, (_requests, _model, _checkpoint, _participants, _share))
-    return join([_row(report, row) for row in rows])
+@dataclass(frozen=True)
+class Tile:
+    """One key figure."""
+
+    label: str
+    value: str
+    unit: str = ""
+    more: str = ""
+    """A remark below the value."""
+    progress: tuple[int, int] | None = None
+    """The value and the maximum of a progress bar."""
+    is_words: bool = False
+    """Whether the value is text that may wrap, and not a number."""
 
 
-def _row(report: Mapping[str, Any], makers: Iterable[Callable[[Mapping[str, Any]], Markup | None]]) -> Markup:
-    found = [tile for make in makers if (tile := make(report))]
-    return tag("div", *found[:MAX_TILES], class_="tiles") if found else Markup()
+def tile_rows(report: Mapping[str, Any]) -> list[list[Tile]]:
+    """Return the rows of tiles with loss, speed and size of a run."""
+    if trains(report):
+        layout = [
+            [_steps, _time_left, _best, _accuracy, _scores, _model, _checkpoint, _requests],
+            [_own_work, _loss, _speed, _tokens, _participants, _share, _bytes],
+        ]
+    else:
+        layout = [[_requests, _model, _checkpoint, _participants, _share]]
+    rows = [[tile for make in makers if (tile := make(report))] for makers in layout]
+    return [row[:MAX_TILES] for row in rows if row]
 
 
 def is_hosted(report: Mapping[str, Any]) -> bool:
@@ -50,84 +64,73 @@ def microbatches(report: Mapping[str, Any]) -> dict[str, int]:
     return dict(sums)
 
 
-def _tile(label: str, value: str, unit: str = "", more: str = "") -> Markup:
-    return tag(
-        "div",
-        tag("div", label, class_="label"),
-        tag("div", value, tag("small", unit), class_="value"),
-        tag("div", more, class_="more"),
-        class_="tile",
-    )
-
-
-def _steps(report: Mapping[str, Any]) -> Markup | None:
+def _steps(report: Mapping[str, Any]) -> Tile | None:
     progress = report.get("progress", {})
     if not (total := progress.get("total_steps")):
         return None
-    bar = tag("progress", value=progress["steps"], max=total)
-    return _tile("Steps", f"{progress['steps']:,}", f"of {total:,}", bar)
+    return Tile("Steps", f"{progress['steps']:,}", f"of {total:,}", progress=(progress["steps"], total))
 
 
-def _time_left(report: Mapping[str, Any]) -> Markup | None:
+def _time_left(report: Mapping[str, Any]) -> Tile | None:
     progress = report.get("progress", {})
     if not progress.get("total_steps") or report["totals"]["outcome"]:
         return None
     left = progress["remaining_s"]
     more = "known after the second step" if left is None else "when this was written, without pauses"
-    return _tile("Time left", duration(left), "", more)
+    return Tile("Time left", duration(left), "", more)
 
 
-def _best(report: Mapping[str, Any]) -> Markup | None:
+def _best(report: Mapping[str, Any]) -> Tile | None:
     train = report["config"].get("train", {})
     points = [(point["loss"], point["step"]) for point in report["validation"] if point["loss"] is not None]
     if not (points and (train.get("keep_best") or train.get("patience"))):
         return None
     lowest, step = min(points)
-    return _tile("Lowest validation loss", loss(lowest), "", f"at step {step:,}")
+    return Tile("Lowest validation loss", loss(lowest), "", f"at step {step:,}")
 
 
-def _accuracy(report: Mapping[str, Any]) -> Markup | None:
+def _accuracy(report: Mapping[str, Any]) -> Tile | None:
     last = next((point for point in reversed(report["validation"]) if point.get("margin") is not None), None)
     if last is None:
         return None
-    return _tile(
+    return Tile(
         "Held-out accuracy", f"{last['accuracy']:.0%}", "", f"margin {last['margin']:.3f} at step {last['step']:,}"
     )
 
 
-def _scores(report: Mapping[str, Any]) -> Markup | None:
+def _scores(report: Mapping[str, Any]) -> Tile | None:
     if (scores := reported_scores(report["validation"])) is None:
         return None
-    return _tile("New answers", scores.certainty, "sure", " ".join(scores.lines()[1:]))
+    return Tile("New answers", scores.certainty, "sure", " ".join(scores.lines()[1:]))
 
 
-def _model(report: Mapping[str, Any]) -> Markup | None:
+def _model(report: Mapping[str, Any]) -> Tile | None:
     model = report["config"].get("model", {})
     if not (model.get("pretrained") or model.get("pretrained_hash")):
         return None
     name = str(model.get("pretrained") or "the owner's").rstrip("/").rpartition("/")[2]
     more = f"with LoRA of rank {model['lora_rank']}" if model.get("lora_rank") else ""
-    return _tile("Base model", tag("span", shorten(name, 60), class_="words"), "", more)
+    return Tile("Base model", shorten(name, 60), "", more, is_words=True)
 
 
-def _checkpoint(report: Mapping[str, Any]) -> Markup | None:
+def _checkpoint(report: Mapping[str, Any]) -> Tile | None:
     progress = report.get("progress", {})
     if (commit := progress.get("checkpoint")) is None:
         is_expected = progress and report["config"].get("checkpoint", {}).get("url")
-        return _tile("Last checkpoint", "none", "", "that this machine knows of") if is_expected else None
+        return Tile("Last checkpoint", "none", "", "that this machine knows of") if is_expected else None
     later = progress["steps"] - commit
     more = f"{later:,} step{'s' * (later != 1)} ago" if later > 0 else ""
-    return _tile("Last checkpoint" if trains(report) else "Checkpoint", f"step {commit:,}", "", more)
+    return Tile("Last checkpoint" if trains(report) else "Checkpoint", f"step {commit:,}", "", more)
 
 
-def _requests(report: Mapping[str, Any]) -> Markup | None:
+def _requests(report: Mapping[str, Any]) -> Tile | None:
     progress = report.get("progress", {})
     if not progress or (trains(report) and not progress["requests"]):
         return None
-    return _tile("Requests", f"{progress['requests']:,}", "", f"{count(progress['completion_tokens'])} tokens written")
+    return Tile("Requests", f"{progress['requests']:,}", "", f"{count(progress['completion_tokens'])} tokens written")
 
 
-def _own_work(report: Mapping[str, Any]) -> Markup | None:
+def _own_work(report: Mapping[str, Any]) -> Tile | None:
     """What the participants of this site have computed, in a run with several sites."""
     names = report["config"].get("mesh", {}).get("participants")
     if not names:
@@ -138,10 +141,10 @@ def _own_work(report: Mapping[str, Any]) -> Markup | None:
     more = f"{share(own / everyone)} of the work in these steps" if everyone else ""
     if report["config"]["mesh"].get("hosted"):  # a member has one percentage, which also weighs stages and answers
         more = "your page shows your credit"
-    return _tile("Computed here", count(own), "microbatches", more)
+    return Tile("Computed here", count(own), "microbatches", more)
 
 
-def _loss(report: Mapping[str, Any]) -> Markup:
+def _loss(report: Mapping[str, Any]) -> Tile:
     totals = report["totals"]
     unit = loss_unit(report["config"])
     more = f"training {loss(totals['final_loss'])}"
@@ -155,19 +158,19 @@ def _loss(report: Mapping[str, Any]) -> Markup:
         step = points[0]["step"]
         first = loss(points[0]["loss"])
         more += f"; was {first} at step {step:,}" if step else f"; started at {first}"
-    return _tile(label, loss(totals["final_validation_loss"]), unit, more)
+    return Tile(label, loss(totals["final_validation_loss"]), unit, more)
 
 
-def _speed(report: Mapping[str, Any]) -> Markup:
+def _speed(report: Mapping[str, Any]) -> Tile:
     totals = report["totals"]
     if is_hosted(report) and (seconds := report.get("progress", {}).get("training_s")):
         more = f"over {duration(seconds)} of training"
-        return _tile("Throughput", count(totals["tokens"] / seconds), "tokens/s", more)
+        return Tile("Throughput", count(totals["tokens"] / seconds), "tokens/s", more)
     more = f"over {duration(totals['seconds'])}" if totals["steps"] else ""
-    return _tile("Throughput", count(totals["tokens_per_s"]), "tokens/s", more)
+    return Tile("Throughput", count(totals["tokens_per_s"]), "tokens/s", more)
 
 
-def _tokens(report: Mapping[str, Any]) -> Markup:
+def _tokens(report: Mapping[str, Any]) -> Tile:
     steps = report["totals"]["steps"]
     lost = report["totals"].get("steps_lost", 0)
     more = f"; {lost} more lost" if lost else ""
@@ -181,10 +184,10 @@ def _tokens(report: Mapping[str, Any]) -> Markup:
         steps += history[-1]["steps_so_far"]
         tokens += history[-1]["tokens_so_far"]
     more += padding_remark(tokens, report.get("padding_share", 0.0))
-    return _tile("Trained", count(tokens), "tokens", f"in {steps} step{'' if steps == 1 else 's'}{more}")
+    return Tile("Trained", count(tokens), "tokens", f"in {steps} step{'' if steps == 1 else 's'}{more}")
 
 
-def _participants(report: Mapping[str, Any]) -> Markup | None:
+def _participants(report: Mapping[str, Any]) -> Tile | None:
     members = report["participants"]
     if not members:
         return None
@@ -194,10 +197,10 @@ def _participants(report: Mapping[str, Any]) -> Markup | None:
     if is_hosted(report) and (away := sum(member["state"] in ABSENT for member in members)):
         lost = f", {away} away"
     plural = "s" if len(stages) > 1 else ""
-    return _tile("Participants", str(len(members)), "", f"in {len(stages)} stage{plural}{lost}")
+    return Tile("Participants", str(len(members)), "", f"in {len(stages)} stage{plural}{lost}")
 
 
-def _share(report: Mapping[str, Any]) -> Markup | None:
+def _share(report: Mapping[str, Any]) -> Tile | None:
     largest = report["max_model_share"]
     if largest is None:
         return None
@@ -205,14 +208,14 @@ def _share(report: Mapping[str, Any]) -> Markup | None:
     more = f"of {count(whole)} parameters" if whole else ""
     most = report.get("max_group_share")
     if most is None:
-        return _tile("Largest stage", share(largest), "", more)
+        return Tile("Largest stage", share(largest), "", more)
     who = group_name(str(report.get("max_share_group")), (member["name"] for member in report["participants"]))
     if most > 1 - 1e-6:  # a site that has started all stages, as in a simulation, says nothing about the split
-        return _tile("Largest stage", share(largest), "", f"all stages ran at {shorten(who, 40)}")
-    return _tile("Largest model share", share(most), "", f"ever, by {shorten(who, 40)}; one stage is {share(largest)}")
+        return Tile("Largest stage", share(largest), "", f"all stages ran at {shorten(who, 40)}")
+    return Tile("Largest model share", share(most), "", f"ever, by {shorten(who, 40)}; one stage is {share(largest)}")
 
 
-def _bytes(report: Mapping[str, Any]) -> Markup | None:
+def _bytes(report: Mapping[str, Any]) -> Tile | None:
     totals = report["totals"]
     boundaries = totals["boundary_bytes_by_boundary"]
     if not boundaries or not totals["steps"]:
@@ -220,4 +223,4 @@ def _bytes(report: Mapping[str, Any]) -> Markup | None:
     each = totals["boundary_bytes"] / len(boundaries) / totals["steps"]
     plural = "boundary" if len(boundaries) == 1 else "boundaries"
     more = f"over {len(boundaries)} {plural}; {size(totals['boundary_bytes'])} in total"
-    return _tile("Traffic per boundary", size(each), "/step", more)
+    return Tile("Traffic per boundary", size(each), "/step", more)

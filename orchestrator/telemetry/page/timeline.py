@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
+from markupsafe import Markup
+
 from actors.steps.consensus.commit_record import DeviceState, LineState
-from actors.steps.consensus.contributors import public_name
 from orchestrator.telemetry.format.text import duration, flops, moment, share, shorten, size
 from orchestrator.telemetry.page.charts import whole_ticks
-from orchestrator.telemetry.page.markup import Markup, tag
-from orchestrator.telemetry.page.mesh_picture import stage_class
+from orchestrator.telemetry.page.templating import render, stage_class
 
 MAX_MARKS = 400
 MAX_LANE_MARKS = 25
@@ -44,6 +45,27 @@ ACTIVITIES = {
 """Names in `profile.time` of report.json -> what people read. The CSS classes are `time-` and the name."""
 
 
+@dataclass(frozen=True)
+class _Mark:
+    """A bar or a symbol in a lane."""
+
+    css: str
+    style: str
+    tooltip: str
+    glyph: str = ""
+
+
+@dataclass(frozen=True)
+class _TimeBar:
+    name: str
+    stage: int
+    spent: dict[str, float]
+    """The share of each activity."""
+    caption: str
+    tooltip: str
+    is_earlier: bool
+
+
 def tone(incident: Mapping[str, Any]) -> str:
     """Return how to mark an incident: `bad` for a problem, `good` for one that has passed, `note` for anything else."""
     if incident["severity"] == "info":
@@ -68,63 +90,50 @@ def time_range(report: Mapping[str, Any]) -> tuple[float, float]:
 
 def timeline(report: Mapping[str, Any]) -> Markup:
     """Return the lanes of a report's participants and a time axis."""
-    if not report["participants"]:
-        return tag("p", "No participants.", class_="empty")
     span = time_range(report)
     names = {lane["name"] for lane in report["participants"]}
     marks: dict[str, list[Mapping[str, Any]]] = {}
     for incident in report["incidents"][-MAX_MARKS:]:
         marks.setdefault(incident["participant"] if incident["participant"] in names else "", []).append(incident)
-    rows = [_lane(lane, span, marks.get(lane["name"], [])) for lane in report["participants"]]
-    if "" in marks:
-        rows.insert(0, lane_row("run", "", _marks(marks[""], span)))
-    axes = (
-        _step_axis(report["steps"], span),
-        _axis("time (UTC)", lambda part: moment(span[0] + part * (span[1] - span[0]))),
+    lanes = [("run", "", _marks(marks[""], span))] if "" in marks else []
+    for lane in report["participants"]:
+        bars = [_segment(lane["name"], segment, span) for segment in lane["segments"]]
+        lanes.append((lane["name"], f"stage {lane['stage']}", bars + _marks(marks.get(lane["name"], []), span)))
+    return render(
+        "timeline.html",
+        lanes=lanes,
+        is_dense=len(lanes) > DENSE,
+        step_ticks=_step_ticks(report["steps"], span),
+        time_ticks=_even_ticks(lambda part: moment(span[0] + part * (span[1] - span[0]))),
     )
-    return tag("div", *rows, *axes, class_="lanes dense" if len(rows) > DENSE else "lanes")
 
 
-def _lane(lane: Mapping[str, Any], span: tuple[float, float], incidents: Sequence[Mapping[str, Any]]) -> Markup:
-    bars = []
-    for segment in lane["segments"]:
-        left = _percent(segment["start"], span)
-        right = _percent(segment["end"], span)
-        lasted = duration(segment["end"] - segment["start"])
-        bars.append(
-            tag(
-                "i",
-                class_=f"bar {stage_class(segment['stage'])} {_state_css(segment['state'])}",
-                style=f"left:{left:.2f}%;width:max(3px,{right - left:.2f}%)",
-                title=f"{lane['name']}\nstage {segment['stage']}, {segment['state']}\n"
-                f"from {moment(segment['start'])}, for {lasted}",
-            )
-        )
-    return lane_row(lane["name"], f"stage {lane['stage']}", [*bars, *_marks(incidents, span)])
+def _segment(name: str, segment: Mapping[str, Any], span: tuple[float, float]) -> _Mark:
+    left = _percent(segment["start"], span)
+    right = _percent(segment["end"], span)
+    lasted = duration(segment["end"] - segment["start"])
+    return _Mark(
+        css=f"bar {stage_class(segment['stage'])} {_state_css(segment['state'])}",
+        style=f"left:{left:.2f}%;width:max(3px,{right - left:.2f}%)",
+        tooltip=f"{name}\nstage {segment['stage']}, {segment['state']}\nfrom {moment(segment['start'])}, for {lasted}",
+    )
 
 
-def lane_row(name: str, note: str, content: Sequence[str]) -> Markup:
-    """Return a lane with its label."""
-    label = tag("div", tag("b", shorten(public_name(name), 24)), tag("span", note), class_="who", title=name)
-    return tag("div", label, tag("div", *content, class_="track"), class_="lane")
-
-
-def _marks(incidents: Sequence[Mapping[str, Any]], span: tuple[float, float]) -> list[Markup]:
+def _marks(incidents: Sequence[Mapping[str, Any]], span: tuple[float, float]) -> list[_Mark]:
     if len(incidents) > MAX_LANE_MARKS:
         places = {(tone(one), _percent(_time_of(one), span) * MAX_LANE_MARKS // 100): one for one in incidents}
         incidents = list(places.values())
     return [_mark(incident, span) for incident in incidents]
 
 
-def _mark(incident: Mapping[str, Any], span: tuple[float, float]) -> Markup:
+def _mark(incident: Mapping[str, Any], span: tuple[float, float]) -> _Mark:
     look = tone(incident)
     step = "" if incident.get("after_step") is None else f", after step {incident['after_step']:,}"
-    return tag(
-        "i",
-        GLYPHS[look],
-        class_=f"event {look}",
+    return _Mark(
+        glyph=GLYPHS[look],
+        css=f"event {look}",
         style=f"left:{_percent(_time_of(incident), span):.2f}%",
-        title=f"{moment(_time_of(incident))}{step}\n{shorten(incident['sentence'], 300)}",
+        tooltip=f"{moment(_time_of(incident))}{step}\n{shorten(incident['sentence'], 300)}",
     )
 
 
@@ -133,25 +142,24 @@ def _time_of(incident: Mapping[str, Any]) -> float:
     return float(incident.get("time", incident["began"]))
 
 
-def _axis(label: str, write: Callable[[float], str]) -> Markup:
-    """Return an axis below lanes. `write` returns the text at a fraction of their length."""
-    ticks = [tag("span", write(part), style=f"left:{part * 100:g}%") for part in (0, 0.25, 0.5, 0.75, 1)]
-    return tag("div", tag("div", label, class_="who"), tag("div", *ticks, class_="scale"), class_="lane axis")
+def _even_ticks(write: Callable[[float], str]) -> list[tuple[float, str]]:
+    """Return the places, in percent, and the texts of an axis. `write` returns the text at a fraction of its length."""
+    return [(part * 100, write(part)) for part in (0, 0.25, 0.5, 0.75, 1)]
 
 
-def _step_axis(steps: Sequence[Mapping[str, Any]], span: tuple[float, float]) -> Markup:
-    """Return an axis that has steps at the times of their commits, so that lanes and charts can be compared."""
+def _step_ticks(steps: Sequence[Mapping[str, Any]], span: tuple[float, float]) -> list[tuple[float, str]]:
+    """Return ticks that have steps at the times of their commits, so that lanes and charts can be compared."""
     if not steps:
-        return Markup()
+        return []
     ticks = []
     last_place = -MIN_TICK_GAP
     for wanted in whole_ticks(steps[0]["step"] + 1, steps[-1]["step"] + 1, wanted=8):
         step = next(step for step in steps if step["step"] + 1 >= wanted)  # a long run has only some of its steps
         if (place := _percent(step["time"], span)) >= last_place + MIN_TICK_GAP:
             committed = step["round"][1] if step.get("round") else step["step"] + 1
-            ticks.append(tag("span", f"{committed:,}", style=f"left:{place:.2f}%"))
+            ticks.append((place, f"{committed:,}"))
             last_place = place
-    return tag("div", tag("div", "step", class_="who"), tag("div", *ticks, class_="scale steps"), class_="lane axis")
+    return ticks
 
 
 def _percent(moment: float, span: tuple[float, float]) -> float:
@@ -167,37 +175,30 @@ def step_timeline(timeline: Mapping[str, Any]) -> Markup:
     """Draw `timeline` of report.json: a lane for each participant, and a time axis."""
     lanes = timeline["participants"]
     seconds = max(lane["slice_s"] * len(lane["devices"]) for lane in lanes) or 1.0
-    rows = [lane_row(lane["name"], f"stage {lane['stage']}", [_picture(lane, seconds)]) for lane in lanes]
-    axis = _axis("", lambda part: duration(seconds * part) if part else "0")
-    return tag("div", *rows, axis, class_="lanes step")
+    ticks = _even_ticks(lambda part: duration(seconds * part) if part else "0")
+    return render("step.html", lanes=[_step_lane(lane) for lane in lanes], seconds=seconds, ticks=ticks)
 
 
-def _picture(lane: Mapping[str, Any], seconds: float) -> Markup:
-    """Return an image whose unit of width is a slice."""
+def _step_lane(lane: Mapping[str, Any]) -> tuple[Mapping[str, Any], str, list[tuple[str, str]]]:
+    """Return a participant with a summary of its step, and the outline and the CSS class of each of its states."""
     devices = lane["devices"]
     links = lane["links"]
     sending = LineState.SENDING + LineState.BOTH
     receiving = LineState.RECEIVING + LineState.BOTH
-    bars = [_bars(devices, state, css, top=4, height=12) for state, (_, css) in DEVICES.items()]
-    bars += [
-        _bars(links, sending, SENDING[1], top=0, height=3),
-        _bars(links, receiving, RECEIVING[1], top=17, height=3),
-    ]
+    bars = [(_outline(devices, state, top=4, height=12), css) for state, (_, css) in DEVICES.items()]
+    bars.append((_outline(links, sending, top=0, height=3), SENDING[1]))
+    bars.append((_outline(links, receiving, top=17, height=3), RECEIVING[1]))
     summary = (
         f"{lane['name']}\ncomputes {_share(devices, ''.join(COMPUTING))} of the time\n"
         f"sends {_share(links, sending)}, receives {_share(links, receiving)}"
     )
-    background = tag("rect", y=4, width=len(devices), height=12, class_="fill time-idle")
-    box = f"0 0 {seconds / lane['slice_s']:g} 20"
-    picture = tag("svg", background, *bars, viewBox=box, preserveAspectRatio="none", role="img", aria_label=summary)
-    return tag("div", picture, title=summary)
+    return lane, summary, bars
 
 
-def _bars(slices: str, states: str, css: str, top: int, height: int) -> Markup:
-    """Return one path with a rectangle for each run of slices in these states."""
-    runs = [(run.start(), run.end()) for run in re.finditer(f"[{states}]+", slices)]
-    outline = "".join(f"M{begin} {top}H{end}v{height}H{begin}z" for begin, end in runs)
-    return tag("path", d=outline, class_=f"fill {css}") if runs else Markup()
+def _outline(slices: str, states: str, top: int, height: int) -> str:
+    """Return an SVG path with a rectangle for each run of slices in these states."""
+    runs = [run.span() for run in re.finditer(f"[{states}]+", slices)]
+    return "".join(f"M{begin} {top}H{end}v{height}H{begin}z" for begin, end in runs)
 
 
 def _share(slices: str, states: str) -> str:
@@ -209,24 +210,17 @@ def time_bars(participants: Sequence[Mapping[str, Any]]) -> Markup:
     measured = [one for one in participants if one["profile"] is not None]
     has_changed = any("recent" in one["profile"] for one in measured)
     rows = [_row(one, is_earlier=has_changed and "recent" not in one["profile"]) for one in measured]
-    return tag("div", *rows, class_="tallies times") if rows else tag("p", "No data yet.", class_="empty")
+    return render("time_bars.html", rows=rows)
 
 
-def _row(participant: Mapping[str, Any], *, is_earlier: bool) -> Markup:
+def _row(participant: Mapping[str, Any], *, is_earlier: bool) -> _TimeBar:
     profile = participant["profile"].get("recent", participant["profile"])
     name = participant["name"]
     stage = participant["stage"]
     spent = {activity: part for activity, part in profile["time"].items() if part > 0}
-    parts = [tag("i", class_=f"time-{activity}", style=f"width:{part * 100:.2f}%") for activity, part in spent.items()]
     speed = flops(profile["flops_per_s"])
     memory = size(participant["profile"]["peak_memory_bytes"])
     used = f"{share(profile['mfu'])} of the device's peak (MFU)" if profile["mfu"] is not None else ""
     lines = [f"{name}, stage {stage}", *(f"{share(part)} {ACTIVITIES[activity]}" for activity, part in spent.items())]
-    return tag(
-        "div",
-        tag("b", public_name(name)),
-        tag("div", *parts, class_="spent"),
-        tag("span", f"{speed}, {memory}"),
-        class_=f"tally {stage_class(stage)}{' earlier' if is_earlier else ''}",
-        title="\n".join([*lines, speed, used, f"{memory} of memory at most"]),
-    )
+    tooltip = "\n".join([*lines, speed, used, f"{memory} of memory at most"])
+    return _TimeBar(name, stage, spent, f"{speed}, {memory}", tooltip, is_earlier)

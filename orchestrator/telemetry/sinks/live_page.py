@@ -14,8 +14,6 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.environment.output.own_account import is_own_account
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.page.html import render_page
-from orchestrator.telemetry.page.markup import Markup
-from orchestrator.telemetry.page.page_style import REFRESH
 from orchestrator.telemetry.report.report import Report
 
 HOSTS = ("127.0.0.1", "localhost")
@@ -30,7 +28,7 @@ RENDER_WAIT_S = 5.0
 class Panel(Protocol):
     """A part that an extension adds to the live page, with the requests that its script makes."""
 
-    def content(self) -> tuple[Markup, str]:
+    def content(self) -> tuple[str, str]:
         """Return its HTML and its script."""
 
     def answer(self, request: BaseHTTPRequestHandler) -> None:
@@ -121,8 +119,8 @@ class LivePage:
 
     def _render(self) -> None:
         began = self._clock()
-        markup, script = self._panel.content() if self._panel else (None, "")
-        self._content = render_page(self._report.to_dict(), REFRESH + script, markup).encode()
+        markup, script = self._panel.content() if self._panel else ("", "")
+        self._content = render_page(self._report.to_dict(), is_live=True, panel=markup, panel_script=script).encode()
         self._asked.clear()
         self._next = self._clock() + (self._clock() - began) / MAX_RENDER_SHARE
         self._is_current.set()

@@ -8,12 +8,13 @@ import re
 from html.parser import HTMLParser
 
 import pytest
+from markupsafe import Markup
 
 from actors.interface.status import Event
 from actors.steps.consensus.commit_record import StepProfile, StepTimeline
 from orchestrator.telemetry.page.charts import Scale, padded, ticks, whole_ticks
 from orchestrator.telemetry.page.html import render_page
-from orchestrator.telemetry.page.markup import Markup, tag
+from orchestrator.telemetry.page.templating import page_environment
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.recorder import record_from
 from tests.orchestrator.telemetry import runs
@@ -122,7 +123,8 @@ def test_an_unfinished_run_is_shown_as_running() -> None:
 
 
 def test_text_is_escaped_and_markup_is_not() -> None:
-    assert tag("b", "<i>", Markup("<u></u>"), title='"') == '<b title="&quot;">&lt;i&gt;<u></u></b>'
+    template = page_environment({}).from_string('<b title="{{ title }}">{{ text }}{{ markup }}</b>')
+    assert template.render(text="<i>", markup=Markup("<u></u>"), title='"') == '<b title="&quot;">&lt;i&gt;<u></u></b>'
 
 
 @pytest.mark.parametrize(("low", "high"), [(0, 1), (0, 0.003), (5.1, 5.4), (0, 1e12), (-3, 7), (2, 2)])

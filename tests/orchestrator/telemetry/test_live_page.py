@@ -15,8 +15,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.inference.answering import talk_box
-from orchestrator.inference.answering.page_proxy import PageProxy
+from orchestrator.inference.answering.page_proxy import TALK_BOX, PageProxy
 from orchestrator.telemetry.sinks import live_page
 from orchestrator.telemetry.sinks.live_page import LivePage
 from tests.orchestrator.inference.gateway.support import serving
@@ -135,7 +134,7 @@ def test_a_browser_shows_news_and_talks_to_the_model(
         page.status(runs.status(MEMBERS, 3, 9))
 
     monkeypatch.setattr(live_page, "_send", send_and_fail)
-    monkeypatch.setattr(talk_box, "SCRIPT", talk_box.SCRIPT + TYPIST)
+    monkeypatch.setitem(TALK_BOX, "talk_box.js", TALK_BOX["talk_box.js"] + TYPIST)
     browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}"]
     offline = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
     command = [*browser, *offline, "--enable-logging=stderr", "--virtual-time-budget=30000", "--dump-dom", page.url]

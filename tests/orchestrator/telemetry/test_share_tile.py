@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.telemetry.page.tiles import tiles
+from orchestrator.telemetry.page.html import render_page
 
 REPORT = Path(__file__).parents[2] / "releases" / "1b89c488" / "report.json"
 
@@ -16,7 +16,7 @@ REPORT = Path(__file__).parents[2] / "releases" / "1b89c488" / "report.json"
 @pytest.mark.parametrize(("site", "headline"), [(1.0, "25.0 %"), (0.5, "50.0 %"), (None, "25.0 %")])
 def test_a_site_is_the_headline_unless_it_has_started_all_stages(site, headline):
     report = json.loads(REPORT.read_text()) | {"max_model_share": 0.25, "max_group_share": site}
-    tile = re.search(r'Largest[^<]*</div><div class="value">([^<]*)<.*?class="more">([^<]*)<', str(tiles(report)))
+    tile = re.search(r'Largest[^<]*</div><div class="value">([^<]*)<.*?class="more">([^<]*)<', render_page(report))
     assert tile[1] == headline
     assert ("all stages" in tile[2]) == (site == 1.0)
 
@@ -26,4 +26,4 @@ def test_only_a_run_that_goes_on_has_time_left(outcome):
     report = json.loads(REPORT.read_text())
     report["progress"] |= {"steps": 1, "total_steps": 100, "remaining_s": 60.0}
     report["totals"]["outcome"] = outcome
-    assert ("Time left" in str(tiles(report))) == (not outcome)
+    assert ("Time left" in render_page(report)) == (not outcome)

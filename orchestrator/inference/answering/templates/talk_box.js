@@ -1,41 +1,4 @@
-"""The box of the live page in which one talks to the model. Prompts, answers and names are only ever set as text."""
-
-from __future__ import annotations
-
-from orchestrator.telemetry.page.markup import Markup, tag
-
-STYLE = """
-#talk .top{display:flex;justify-content:space-between;align-items:start;gap:12px}
-#talk button{font:inherit;font-weight:600;border:0;border-radius:10px;cursor:pointer}
-#talk-clear{background:none;color:var(--soft);font-size:12.5px!important;padding:3px 8px;white-space:nowrap}
-#talk-clear:hover{background:var(--hover)}#talk:has(#talk-turns:empty) #talk-clear{visibility:hidden}
-#talk-turns{display:flex;flex-direction:column;gap:12px;max-height:440px;overflow-y:auto}
-#talk-turns:not(:empty){padding:4px 2px 14px}
-#talk .said,#talk .answer{white-space:pre-wrap;overflow-wrap:anywhere;padding:9px 14px;border-radius:16px;
-width:fit-content;max-width:min(100%,76ch)}
-#talk .said{align-self:end;background:var(--loss);color:var(--card);border-bottom-right-radius:5px}
-#talk .answer{background:var(--page);border-bottom-left-radius:5px}
-#talk .answer:empty{display:none}#talk .writing .answer{display:block}
-#talk .begun{color:var(--soft)}
-#talk .writing .answer::after{content:"";display:inline-block;width:7px;height:15px;margin-left:3px;vertical-align:-2px;
-border-radius:2px;background:var(--loss);animation:blink 1s steps(2,start) infinite}
-@keyframes blink{to{visibility:hidden}}
-#talk .route{display:flex;flex-wrap:wrap;align-items:center;gap:4px 6px;margin:7px 0 0 4px;font-size:12px;
-color:var(--soft);font-variant-numeric:tabular-nums}
-#talk .hop{font-weight:600;color:var(--stage);padding:1px 9px;border-radius:99px;overflow-wrap:anywhere;
-background:color-mix(in srgb,var(--stage) 13%,transparent)}
-#talk .hop.lost{text-decoration:line-through;opacity:.55}#talk .figures{margin-left:6px}
-#talk .refusal{color:var(--bad);background:var(--badbg);padding:7px 13px;border-radius:10px;margin-top:7px;
-width:fit-content;font-size:13.5px;overflow-wrap:anywhere}
-#talk form{display:flex;gap:10px;align-items:end}
-#talk textarea,#talk input{font:inherit;color:inherit;background:var(--card);border:1px solid var(--rule);
-border-radius:10px;padding:9px 13px;min-width:0}
-#talk textarea{flex:1;resize:none;field-sizing:content;max-height:160px}
-#talk :is(textarea,input):focus{outline:2px solid var(--loss);outline-offset:-1px}
-#talk-send{background:var(--loss);color:var(--card);padding:10px 0;width:84px;flex:none}
-"""
-
-SCRIPT = """
+// The chat of the live page. Prompts, answers and names are only ever set as text.
 {
 const [form,field,keyField,send,list]=['form','prompt','key','send','turns'].map(n=>document.getElementById('talk-'+n));
 const memory='talk '+document.title;
@@ -76,7 +39,7 @@ const reader=answer.body.pipeThrough(new TextDecoderStream()).getReader();
 for(let rest='';;){
 const {value,done}=await reader.read();
 if(done)throw new Error('The connection has ended before the answer.');
-const lines=(rest+value).split('\\n\\n');rest=lines.pop();
+const lines=(rest+value).split('\n\n');rest=lines.pop();
 for(const line of lines){if(line==='data: [DONE]')return;yield JSON.parse(line.slice(6))}
 }
 }
@@ -126,19 +89,3 @@ event.preventDefault();if(!writing)form.requestSubmit();
 document.getElementById('talk-clear').onclick=()=>{writing?.abort();turns=[];list.replaceChildren();keep();field.focus()};
 turns.forEach(add);
 }
-"""
-
-
-def talk_box() -> Markup:
-    """Return the box without any turn, with its style."""
-    hint = "Each answer passes one participant of every stage. They can read what you write."
-    title = tag("div", tag("h2", "Talk to the model"), tag("p", hint, class_="hint"))
-    form = tag(
-        "form",
-        tag("textarea", id="talk-prompt", rows=1, placeholder="Write something, then press Enter", aria_label="Prompt"),
-        tag("input", id="talk-key", type="password", placeholder="API key", aria_label="API key", hidden=""),
-        tag("button", "Send", id="talk-send"),
-        id="talk-form",
-    )
-    top = tag("div", title, tag("button", "Start over", id="talk-clear"), class_="top")
-    return tag("section", tag("style", Markup(STYLE)), top, tag("div", id="talk-turns", role="log"), form, id="talk")
