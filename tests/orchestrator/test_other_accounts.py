@@ -50,12 +50,9 @@ def test_another_account_needs_a_key_for_the_gateway(tmp_path):
 @needs_root
 def test_the_live_page_does_not_lend_its_key_to_another_account(tmp_path):
     with serving(tmp_path) as served:
-
-        class Handler(http.server.BaseHTTPRequestHandler):
-            def do_GET(self):
-                PageProxy("127.0.0.1", served.port, served.guard.own_key).answer(self)
-
-        with answering(Handler) as port:
+        proxy = PageProxy("127.0.0.1", served.port, served.guard.own_key)
+        with contextlib.closing(PageServer(0, bytes, lambda: proxy)) as server:
+            port = server.port
             keys = ("none", "", served.keys.create("colleague"), served.keys.create("other")[:-1])
             assert [status(port, "/v1/models", key=key) for key in keys] == [401, 401, 200, 401]
             assert status(port, "/v1/models", owner=0) == 200

@@ -8,7 +8,6 @@ import io
 import json
 import os
 import socket
-import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Self
@@ -24,6 +23,7 @@ from orchestrator.club.member_page.command_routes import CommandRoutes, HandOver
 from orchestrator.club.member_page.server import PageServer, RunNow
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.page_serving import loop_in_thread
 from orchestrator.inference.gateway.keys import KeyFile
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.participants.run_settings import flat
@@ -94,17 +94,12 @@ class MemberPage:
         commands = CommandRoutes(self._folder, self._leave_for if self._hand_over else None, access)
         own_key = stored_key(self._folder, self._keys, OWN_KEY) if serve.require_keys else ""
         server = PageServer(self._folder, self._keys, lambda: self.run_now(), own_key=own_key, commands=commands)
-        loop = asyncio.new_event_loop()
-        thread = threading.Thread(target=loop.run_forever, name="member-page", daemon=True)
-        thread.start()
+        loop = self._stack.enter_context(loop_in_thread("member-page"))
         asyncio.run_coroutine_threadsafe(server.start(listener), loop).result()
 
         def close() -> None:
             with contextlib.suppress(TimeoutError):  # the process ends soon
                 asyncio.run_coroutine_threadsafe(server.close(), loop).result(CLOSE_S)
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
-            loop.close()
 
         self._stack.callback(close)
         self._stack.callback(self._hold, listener)

@@ -26,7 +26,6 @@ from pydantic import BaseModel, ValidationError
 
 from actors.inference.serving.requests import Reason
 from actors.interface.status import MeshStatus
-from actors.transport.connections.address import join_address
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import RESTART_S
@@ -44,7 +43,8 @@ from orchestrator.club.versions.contributions import Contributions
 from orchestrator.club.versions.file_check import show_contribution
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.environment.output.own_account import is_own_transport
-from orchestrator.inference.answering.page_proxy import ANSWER_S, PageProxy
+from orchestrator.environment.output.page_serving import serving
+from orchestrator.inference.answering.page_proxy import GATEWAY_TIMEOUT, PageProxy, forward
 from orchestrator.inference.gateway.errors import ApiError
 from orchestrator.inference.gateway.keys import KeyFile
 from orchestrator.inference.gateway.server import MAX_BODY, preflight, refusal
@@ -141,8 +141,7 @@ class PageServer:
         async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
             return await self._guarded(request, handler)
 
-        timeout = aiohttp.ClientTimeout(sock_connect=10, sock_read=ANSWER_S)
-        self._session = await self._stack.enter_async_context(aiohttp.ClientSession(timeout=timeout))
+        self._session = await self._stack.enter_async_context(aiohttp.ClientSession(timeout=GATEWAY_TIMEOUT))
         app = web.Application(client_max_size=MAX_BODY, middlewares=[guarded])
         app.add_routes(web.get(path, partial(_static, name)) for path, name in STATIC.items())
         app.router.add_route("*", "/v1/{rest:.*}", self._forward)
@@ -157,15 +156,7 @@ class PageServer:
         app.router.add_post("/api/approve", partial(self._answer_question, agrees=True))
         app.router.add_post("/api/refuse", partial(self._answer_question, agrees=False))
         app.on_response_prepare.extend([_add_headers, self._name_page])
-        silent = logging.Logger("tessera.page.http", logging.CRITICAL)  # it would quote the keys of malformed requests
-        runner = web.AppRunner(app, handler_cancellation=True, access_log=None, logger=silent, shutdown_timeout=0.5)
-        await runner.setup()
-        self._stack.push_async_callback(runner.cleanup)
-        site = web.SockSite(runner, listener)
-        await site.start()
-        # A connection that was accepted last reaches the runner a few turns of the loop later, and would stay open.
-        self._stack.push_async_callback(asyncio.sleep, 0.01)
-        self._stack.push_async_callback(site.stop)
+        await self._stack.enter_async_context(serving(app, listener))
         self._stack.push_async_callback(chat.close)
         self._stack.push_async_callback(self._commands.close)
 
@@ -236,8 +227,7 @@ class PageServer:
     def _gateway(self, visitor: Visitor) -> GatewayAccess:
         if (proxy := self._run_now().gateway) is None:
             raise ApiError.because(Reason.UNAVAILABLE, self._why_no_answers())
-        url = f"http://{join_address(proxy.host, proxy.port)}"
-        return GatewayAccess(self._session, url, visitor.key or proxy.key)
+        return GatewayAccess(self._session, proxy.url, visitor.key or proxy.key)
 
     def _trains_first_version(self) -> bool:
         if (club := self._membership()) is None:
@@ -257,27 +247,13 @@ class PageServer:
     async def _forward(self, request: web.Request) -> web.StreamResponse:
         gateway = self._gateway(request[VISITOR])
         headers = {name: value for name, value in request.headers.items() if name.lower().startswith("x-tessera-")}
-        url = gateway.url + request.rel_url.raw_path
         response = web.StreamResponse()
+        if request[VISITOR].key:
+            response.headers["Access-Control-Allow-Origin"] = "*"
         try:
-            sent = self._session.request(
-                request.method, url, data=await request.read(), headers=headers | gateway.headers
-            )
-            async with sent as reply:
-                response.set_status(reply.status)
-                response.headers.update(
-                    {x: reply.headers[x] for x in ("Content-Type", "Retry-After") if x in reply.headers}
-                )
-                if request[VISITOR].key:
-                    response.headers["Access-Control-Allow-Origin"] = "*"
-                await response.prepare(request)
-                async for data in reply.content.iter_any():
-                    await response.write(data)
+            await forward(request, response, self._session, gateway.url, headers | gateway.headers)
         except (aiohttp.ClientError, TimeoutError):
-            if not response.prepared:
-                raise ApiError.because(Reason.UNAVAILABLE, "The club is starting again. Try again soon.") from None
-            if request.transport is not None:  # so that the client does not take a part for the whole
-                request.transport.abort()
+            raise ApiError.because(Reason.UNAVAILABLE, "The club is starting again. Try again soon.") from None
         return response
 
     # The club

@@ -1,23 +1,24 @@
-"""Passes the requests of the live page's box on to the gateway, so that one forwarded port is enough for both."""
+"""Passes the requests of a page's chat on to the gateway, so that one forwarded port is enough for both."""
 
 from __future__ import annotations
 
-import contextlib
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException
-from http.server import BaseHTTPRequestHandler
+
+import aiohttp
+from aiohttp import web
 
 from actors.inference.accounting.key_list import PREFIX
-from orchestrator.environment.output.own_account import is_own_account
+from actors.transport.connections.address import join_address
+from orchestrator.environment.output.own_account import is_own_transport
 from orchestrator.inference.gateway.own_requests import is_own_request
 from orchestrator.telemetry.page.templating import read_templates
 
 TALK_BOX = read_templates("orchestrator.inference.answering")
 PATHS = ("/v1/models", "/v1/completions", "/v1/chat/completions")
-MAX_BODY = 4 << 20
-ANSWER_S = 300.0
-"""Longest silence of the gateway. A long prompt on busy stages takes minutes."""
+GATEWAY_TIMEOUT = aiohttp.ClientTimeout(sock_connect=10, sock_read=300)
+"""The gateway may be silent for minutes: a long prompt on busy stages takes that long."""
+_PASSED_ON = ("Content-Type", "Retry-After")
 
 
 @dataclass(frozen=True)
@@ -33,34 +34,51 @@ class PageProxy:
         """Return the chat box and its script."""
         return TALK_BOX["talk_box.html"], TALK_BOX["talk_box.js"]
 
-    def answer(self, request: BaseHTTPRequestHandler) -> None:
-        """Answer a request as the gateway does. If the browser hangs up, so does this at the next token."""
+    @property
+    def url(self) -> str:
+        """The gateway's address, without a path."""
+        return f"http://{join_address(self.host, self.port)}"
+
+    async def answer(self, request: web.Request) -> web.StreamResponse:
+        """Answer a request as the gateway does. If the browser hangs up, so does this."""
         if request.path not in PATHS:
-            request.send_error(HTTPStatus.NOT_FOUND)
-            return
-        length = request.headers.get("Content-Length", "0")
-        if not is_own_request({name.title(): value for name, value in request.headers.items()}):
-            request.send_error(HTTPStatus.FORBIDDEN)
-            return
-        if not (length.isdecimal() and len(length) < 10 and int(length) <= MAX_BODY):
-            request.send_error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-            return
+            raise web.HTTPNotFound
+        if not is_own_request(request.headers):
+            raise web.HTTPForbidden
         has_key = request.headers.get("Authorization", "").startswith(f"Bearer {PREFIX}")  # the gateway checks it
-        if not (has_key or is_own_account(request.client_address, request.connection.getsockname())):
-            request.send_error(HTTPStatus.UNAUTHORIZED)  # to the gateway, the request would be this user's
-            return
+        if not (has_key or is_own_transport(request.transport)):
+            raise web.HTTPUnauthorized  # to the gateway, the request would be this user's
         headers = {"Authorization": request.headers.get("Authorization", f"Bearer {self.key}")}
-        with contextlib.closing(HTTPConnection(self.host, self.port, timeout=ANSWER_S)) as gateway:
-            try:
-                gateway.request(request.command, request.path, request.rfile.read(int(length)), headers)
-                answer = gateway.getresponse()
-            except (OSError, HTTPException, ValueError):
-                request.send_error(HTTPStatus.BAD_GATEWAY)
-                return
-            with answer, contextlib.suppress(OSError, HTTPException):
-                request.send_response(answer.status)
-                request.send_header("Content-Type", answer.getheader("Content-Type", "application/json"))
-                request.send_header("Cache-Control", "no-store")
-                request.end_headers()
-                while data := answer.read1():
-                    request.wfile.write(data)
+        response = web.StreamResponse(headers={"Cache-Control": "no-store"})
+        try:
+            async with aiohttp.ClientSession(timeout=GATEWAY_TIMEOUT) as session:
+                await forward(request, response, session, self.url, headers)
+        except (aiohttp.ClientError, TimeoutError, ValueError):
+            raise web.HTTPBadGateway from None
+        return response
+
+
+async def forward(
+    request: web.Request,
+    response: web.StreamResponse,
+    session: aiohttp.ClientSession,
+    gateway_url: str,
+    headers: Mapping[str, str],
+) -> None:
+    """Send a request to the gateway with these headers in place of its own, and stream the reply into `response`.
+
+    Raises aiohttp.ClientError or TimeoutError if the gateway fails before the response has begun.
+    """
+    url = gateway_url + request.rel_url.raw_path
+    try:
+        async with session.request(request.method, url, data=await request.read(), headers=headers) as reply:
+            response.set_status(reply.status)
+            response.headers.update({name: reply.headers[name] for name in _PASSED_ON if name in reply.headers})
+            await response.prepare(request)
+            async for data in reply.content.iter_any():
+                await response.write(data)
+    except (aiohttp.ClientError, TimeoutError):
+        if not response.prepared:
+            raise
+        if request.transport is not None:  # so that the client does not take a part for the whole
+            request.transport.abort()

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import socket
 import threading
 import time
 from collections.abc import Callable
-from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Protocol
+
+from aiohttp import web
 
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.environment.output.own_account import is_own_account
+from orchestrator.environment.output.own_account import is_own_transport
+from orchestrator.environment.output.page_serving import loop_in_thread, serving
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.report.report import Report
@@ -20,7 +24,7 @@ HOSTS = ("127.0.0.1", "localhost")
 """Names under which the page may be asked for. With any other name, a web site could read it through the browser."""
 MAX_RENDER_SHARE = 0.02
 """Share of the time that is spent on making the page. With a long run, it is then a few seconds old."""
-REQUEST_TIMEOUT_S = 10.0
+MAX_BODY = 4 << 20
 RENDER_WAIT_S = 5.0
 """A request waits this long for a newer page. The thread that makes it comes by about once a second."""
 
@@ -31,60 +35,58 @@ class Panel(Protocol):
     def content(self) -> tuple[str, str]:
         """Return its HTML and its script."""
 
-    def answer(self, request: BaseHTTPRequestHandler) -> None:
-        """Answer a request for any path but that of the page, in the request's thread. It checks who is asking."""
+    async def answer(self, request: web.Request) -> web.StreamResponse:
+        """Answer a request for any path but that of the page, in the server's thread. It checks who is asking."""
 
 
 class PageServer:
-    """Serves one page on this machine. Raises OSError if the port is taken; with 0 it takes a free one."""
+    """Serves one page on this machine, to this account only.
+
+    Args:
+        port: to listen at; 0: a free one.
+        content: returns the page. It is called in a thread, and may wait.
+        panel: returns what answers requests for other paths.
+
+    Raises OSError if the port is taken.
+    """
 
     def __init__(
         self, port: int, content: Callable[[], bytes], panel: Callable[[], Panel | None] = lambda: None
     ) -> None:
-        class Handler(BaseHTTPRequestHandler):
-            """Answers one request."""
-
-            timeout = REQUEST_TIMEOUT_S
-
-            def do_GET(self) -> None:
-                """Send the page."""
-                if self.headers.get("Host", "").rpartition(":")[0] not in HOSTS:
-                    self.send_error(HTTPStatus.FORBIDDEN)
-                elif self.path != "/":
-                    self.do_POST()
-                elif is_own_account(self.client_address, self.connection.getsockname()):
-                    _send(self, content())
-                else:
-                    self.send_error(HTTPStatus.FORBIDDEN, explain="Only the account that started the run sees its page")
-
-            def do_POST(self) -> None:
-                """Pass on a request of the panel."""
-                if (shown := panel()) is not None:
-                    shown.answer(self)
-                else:
-                    self.send_error(HTTPStatus.NOT_FOUND)
-
-            def log_message(self, format: str, *args: object) -> None:
-                """Print nothing: the terminal shows the progress."""
-
-        self._server = ThreadingHTTPServer((HOSTS[0], port), Handler)
-        self.port = self._server.server_port
+        self._content = content
+        self._panel = panel
+        app = web.Application(client_max_size=MAX_BODY)
+        app.add_routes(
+            [web.get("/", self._page), web.get("/{rest:.+}", self._other), web.post("/{rest:.+}", self._other)]
+        )
+        server = contextlib.AsyncExitStack()
+        with contextlib.ExitStack() as stack:
+            listener = stack.enter_context(socket.create_server((HOSTS[0], port)))
+            self.port: int = listener.getsockname()[1]
+            loop = stack.enter_context(loop_in_thread("live-page"))
+            asyncio.run_coroutine_threadsafe(server.enter_async_context(serving(app, listener)), loop).result()
+            stack.callback(lambda: asyncio.run_coroutine_threadsafe(server.aclose(), loop).result())
+            self._stack = stack.pop_all()
         self.url = f"http://{HOSTS[0]}:{self.port}"
-        threading.Thread(target=self._server.serve_forever, name="live-page", daemon=True).start()
 
     def close(self) -> None:
         """Stop serving."""
-        self._server.shutdown()
-        self._server.server_close()
+        self._stack.close()
 
+    async def _page(self, request: web.Request) -> web.Response:
+        if request.headers.get("Host", "").rpartition(":")[0] not in HOSTS:
+            raise web.HTTPForbidden
+        if not is_own_transport(request.transport):
+            raise web.HTTPForbidden(text="Only the account that started the run sees its page.")
+        content = await asyncio.to_thread(self._content)
+        return web.Response(
+            body=content, content_type="text/html", charset="utf-8", headers={"Cache-Control": "no-store"}
+        )
 
-def _send(request: BaseHTTPRequestHandler, content: bytes) -> None:
-    request.send_response(HTTPStatus.OK)
-    request.send_header("Content-Type", "text/html; charset=utf-8")
-    request.send_header("Content-Length", str(len(content)))
-    request.send_header("Cache-Control", "no-store")
-    request.end_headers()
-    request.wfile.write(content)
+    async def _other(self, request: web.Request) -> web.StreamResponse:
+        if (panel := self._panel()) is None:
+            raise web.HTTPNotFound
+        return await panel.answer(request)
 
 
 class LivePage:
@@ -131,10 +133,6 @@ class LivePage:
         else:
             self._is_current.clear()
 
-    def send(self, request: BaseHTTPRequestHandler) -> None:
-        """Answer a request; called in its thread."""
-        _send(request, self._newest())
-
     def _newest(self) -> bytes:
         self._asked.set()
         if self._clock() >= self._next:  # else it was made a moment ago
@@ -161,4 +159,5 @@ class LivePage:
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Stop serving. Open pages keep what they show."""
+        self._is_current.set()  # no newer page will come for a request that waits
         self._server.close()

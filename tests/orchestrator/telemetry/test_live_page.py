@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -126,14 +125,15 @@ def test_a_closed_page_is_gone(page: LivePage) -> None:
 def test_a_browser_shows_news_and_talks_to_the_model(
     page: LivePage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send = live_page._send
+    newest = page._newest
 
-    def send_and_fail(request: Any, content: bytes) -> None:
-        send(request, content)
+    def send_and_fail() -> bytes:
+        content = newest()
         page._report.finish("failed", "the mesh was lost")
         page.status(runs.status(MEMBERS, 3, 9))
+        return content
 
-    monkeypatch.setattr(live_page, "_send", send_and_fail)
+    monkeypatch.setattr(page._server, "_content", send_and_fail)
     monkeypatch.setitem(TALK_BOX, "talk_box.js", TALK_BOX["talk_box.js"] + TYPIST)
     browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}"]
     offline = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
