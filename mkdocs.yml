@@ -80,7 +80,6 @@ nav:
       - Slurm: howto/slurm.md
       - Ray Data and Ray Tune: howto/ray_libraries.md
       - GPUs and memory: howto/devices.md
-      - Platforms: howto/platforms.md
       - Something is wrong: howto/troubleshooting.md
   - Across labs:
       - Start here: across_labs.md
@@ -132,6 +131,7 @@ nav:
       - Reports: reports.md
       - Glossary: glossary.md
       - Limits: limits.md
+      - Platforms: howto/platforms.md
       - Performance: performance.md
       - Studies:
           - Questions and answers: project/benchmarks/STUDIES.md
