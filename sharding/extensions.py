@@ -4,9 +4,9 @@ The core declares a hook beside the code that calls it:
 
     FEATURES: Hook[FeatureMaker] = Hook("orchestrator", "driver_hooks", "features")
 
-Any folder of that package fills it by having `driver_hooks.py` with a function `features`. Hooks are found as files,
-and not as entry points, because a Ray job runs from an uploaded checkout in which nothing is installed. Removing an
-extension's folder therefore removes what it adds.
+A folder of that package fills it with a function `features` in its `driver_hooks.py`, and lists that module in
+`HOOK_MODULES` of its `__init__.py`. These are no entry points, because a Ray job runs from an uploaded checkout in
+which nothing is installed. Removing an extension's folder therefore removes what it adds.
 
 A hook's modules are imported when it is first used. One that every run or command uses has to be light: it imports
 its extension's libraries only once it has found that they are needed.
@@ -19,7 +19,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
-from pathlib import Path
+from pkgutil import iter_modules
 from types import ModuleType
 from typing import Generic, TypeVar
 
@@ -42,10 +42,7 @@ class Hook(Generic[T]):
     package: str
     """The package whose folders are searched. Deeper folders are not."""
     module: str
-    """The file in an extension's folder, without `.py`. Hooks that are needed at the same time share one.
-
-    `commands.*` stands for all files in its folder `commands`.
-    """
+    """The file in an extension's folder, without `.py`. Hooks that are needed at the same time share one."""
     name: str
     """The function or constant in that file. An extension leaves out those that it does not need."""
 
@@ -65,8 +62,6 @@ class Hook(Generic[T]):
 
 @cache
 def _modules(package: str, module: str) -> tuple[ModuleType, ...]:
-    (root,) = import_module(package).__path__
-    files = Path(root).glob(f"*/{module.replace('.', '/')}.py")
-    # A leading dot or underscore marks an `__init__`, or a file that an editor or an archiver has left behind.
-    names = sorted(file.relative_to(root).with_suffix("").parts for file in files if file.name[0] not in "._")
-    return tuple(import_module(".".join([package, *parts])) for parts in names)
+    folders = [f"{package}.{found.name}" for found in iter_modules(import_module(package).__path__) if found.ispkg]
+    listed = {name for folder in folders for name in getattr(import_module(folder), "HOOK_MODULES", ())}
+    return tuple(import_module(f"{folder}.{module}") for folder in folders if f"{folder}.{module}" in listed)

@@ -6,3 +6,8 @@ One served token: `gateway_socket.py` takes the request, `serving/entry.py` choo
 
 The core reaches it through `participant_hooks.py` and `shard_hooks.py`.
 """
+
+HOOK_MODULES = (
+    "actors.inference.participant_hooks",
+    "actors.inference.shard_hooks",
+)

@@ -1,7 +1,7 @@
 """The `tessera` command.
 
 Each command is a module in a folder `commands`, here or in an extension, with its flags, help, examples and handler.
-`arguments.py` finds those modules, so nothing has to be registered. Only they read a command's options: the code that
+`command_modules.py` lists those modules. Only they read a command's options: the code that
 does the work takes typed arguments, and never imports a command.
 
 Every start imports all of these modules, also for `--help` and for a shell's completion. So a handler imports what it

@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
+from orchestrator.cli.command_modules import offered_by_commands
 from orchestrator.cli.declaring import Commands, parse_with
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.cli.path_arguments import mark_paths
-from sharding.extensions import Hook
-
-_DECLARE: Hook[Callable[[Commands], None]] = Hook("orchestrator", "commands.*", "declare")
-"""Adds a module's own commands. Folders come in the order of their names, so an action can follow its command."""
-_EXTEND: Hook[Callable[[Commands], None]] = Hook("orchestrator", "commands.*", "extend")
-"""Adds an extension's flags and cases to the commands of others, once all are declared."""
 
 DESCRIPTION = "Train a language model across machines with ordinary network connections. No machine holds all of it."
 EPILOG = """examples:
@@ -48,8 +43,10 @@ def argument_parser() -> argparse.ArgumentParser:
         "--version", action=_PrintVersions, nargs=0, default=argparse.SUPPRESS, help="print versions and exit"
     )
     commands = Commands(parser)
-    for add_to in (*_DECLARE.all(), *_EXTEND.all()):
-        add_to(commands)
+    for declare in offered_by_commands("declare"):
+        declare(commands)
+    for extend in offered_by_commands("extend"):  # an extension's flags and cases for the commands of others
+        extend(commands)
     mark_paths(parser)
     parser.description = grouped_help(parser)
     return parser

@@ -37,3 +37,11 @@ starts nothing again. While the host gathers people, its port is the *lobby*, to
     folder/      what a member's folder says
     formats/     what is stored and signed
 """
+
+HOOK_MODULES = (
+    "orchestrator.club.api_hooks",
+    "orchestrator.club.checkup_hooks",
+    "orchestrator.club.config_hooks",
+    "orchestrator.club.driver_hooks",
+    "orchestrator.club.operate.hooks",
+)

@@ -22,3 +22,10 @@ The plan counts the kernels of the built-in decoder, without compiling, and time
 A known card has the memory that CUDA reports, such as 23.5 GiB of an RTX 4090 or 43.9 of an L40S. A box also loses
 NCCL's buffers and a margin of 1 %.
 """
+
+HOOK_MODULES = (
+    "orchestrator.planning.api_hooks",
+    "orchestrator.planning.doctor_hooks",
+    "orchestrator.planning.driver_hooks",
+    "orchestrator.planning.operate.hooks",
+)

@@ -11,6 +11,7 @@ OWN_FILES = {
     "sharding.config",  # it declares the settings of the built-in codecs
     "sharding.codecs.boundary",  # it builds them
     "sharding.codecs.narrow_boundaries",  # a part of `transform`
+    "orchestrator.migrations.subspace",  # it reads what releases stored for `transform`
 }
 CLASS = re.compile(r"\b(Dense|Quantized|Transform|AllChannels|Custom)(Format|Codec)\b")
 

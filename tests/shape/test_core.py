@@ -2,9 +2,11 @@
 
 import ast
 import re
+from importlib import import_module
 
 import pytest
 
+from orchestrator.cli.command_modules import COMMAND_MODULES
 from tests.shape.extensions import COMMANDS, EXTENSIONS, is_within
 from tests.shape.modules import Module, load
 
@@ -35,13 +37,17 @@ def test_every_listed_extension_is_a_package():
 def test_the_core_imports_no_extension():
     core = [module for name, module in load().items() if not is_within(name, EXTENSIONS)]
     assert {"orchestrator.run.driver", "tessera.worker", "actors.steps.protocol"} <= {module.name for module in core}
-    assert arrows(core, EXTENSIONS) == []
+    assert [arrow for arrow in arrows(core, EXTENSIONS) if arrow[1] not in COMMAND_MODULES] == []
 
 
 @pytest.mark.slow
 def test_only_the_entry_point_imports_the_commands():
     others = [module for name, module in load().items() if not is_within(name, COMMANDS)]
     assert {user for user, _ in arrows(others, COMMANDS)} == {ENTRY_POINT}
+
+
+def test_every_module_of_commands_is_listed():
+    assert set(COMMAND_MODULES) == {name for name in load() if re.fullmatch(r"orchestrator\.\w+\.commands\.\w+", name)}
 
 
 def test_each_hook_is_filled():
@@ -58,6 +64,8 @@ def test_each_hook_is_filled():
         package, file, name = map(ast.literal_eval, call.args)
         fillers = [module for dotted, module in load().items() if re.fullmatch(rf"{package}\.\w+\.{file}", dotted)]
         assert any(re.search(rf"(?m)^(def |class )?{name}\b", module.text) for module in fillers), ast.unparse(call)
+        for module in fillers:
+            assert module.name in import_module(module.name.removesuffix(f".{file}")).HOOK_MODULES
 
 
 @pytest.mark.parametrize(

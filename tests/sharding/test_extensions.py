@@ -13,12 +13,13 @@ def package(tmp_path, monkeypatch):
     name = tmp_path.name
     files = {
         "__init__.py": "",
-        "second/__init__.py": "",
+        "second/__init__.py": f"HOOK_MODULES = ('{name}.second.hooks',)",
         "second/hooks.py": "GREETING = 'second'",
-        "first/__init__.py": "",
+        "first/__init__.py": f"HOOK_MODULES = ('{name}.first.hooks', '{name}.first.broken_hooks')",
         "first/hooks.py": "GREETING = 'first'\nFAREWELL = 'bye'",
         "first/broken_hooks.py": "import a_library_that_is_missing",
-        "third/__init__.py": "raise AssertionError('it fills no hook')",
+        "third/__init__.py": "",
+        "third/hooks.py": "raise AssertionError('it is not listed')",
         "removed/__pycache__/hooks.pyc": "",
     }
     for place, text in files.items():

@@ -48,3 +48,8 @@ validation of a contributor that computes a stage alone cannot be checked.
 The voters decide on a signed pardon between two rounds. The old evidence is then void, but new wrong work convicts the
 member again.
 """
+
+HOOK_MODULES = (
+    "actors.steps.checks.message_hooks",
+    "actors.steps.checks.step_hooks",
+)

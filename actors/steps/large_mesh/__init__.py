@@ -13,3 +13,8 @@ member dies, and a joiner asks only the voters and three replicas.
 
 Of a member's 64 links, the tree and the committee take up to 19, routes 16 and averaging 24. Gossip gets the rest.
 """
+
+HOOK_MODULES = (
+    "actors.steps.large_mesh.message_hooks",
+    "actors.steps.large_mesh.step_hooks",
+)

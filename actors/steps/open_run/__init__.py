@@ -48,3 +48,8 @@ is over.
 
 If a machine earns no credit in four rounds, the admission server may also give its seat to one that waits.
 """
+
+HOOK_MODULES = (
+    "actors.steps.open_run.message_hooks",
+    "actors.steps.open_run.step_hooks",
+)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
+from orchestrator.cli.command_modules import offered_by_commands
 from orchestrator.cli.completion import (
     complete_assignment,
     complete_with,
@@ -22,7 +23,6 @@ from orchestrator.cli.shared_flags import (
     add_verbose,
     mbit,
 )
-from sharding.extensions import Hook
 
 if TYPE_CHECKING:
     from orchestrator.run.operate.join import LaunchMode
@@ -69,7 +69,8 @@ class JoinPart:
         return None
 
 
-_PARTS: Hook[JoinPart] = Hook("orchestrator", "commands.*", "JOIN_PART")
+def _parts() -> list[JoinPart]:
+    return offered_by_commands("JOIN_PART")
 
 
 class _JoinedByCommas(argparse.Action):
@@ -161,7 +162,7 @@ def _join(options: argparse.Namespace, console: Console) -> int:
 
     given = dict(setting.partition("=")[::2] for setting in (options.ticket, *options.set))
     warn_of_unused_proxies(given.get("mesh.proxy", ""))
-    for part in _PARTS.all():
+    for part in _parts():
         if (code := part.prepare_only(options, console)) is not None:
             return code
     try:
@@ -207,7 +208,7 @@ def _take_part(request: JoinRequest, console: Console) -> int:
     from tessera.process_system import ProcessSystem
 
     options = request.options
-    parts = _PARTS.all()
+    parts = _parts()
     for part in parts:
         request = part.recall(request)
     for part in parts:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
+from orchestrator.cli.command_modules import offered_by_commands
 from orchestrator.cli.declaring import Commands, Group, parse_with
 from orchestrator.cli.shared_flags import (
     read_config,
     with_verbose,
 )
-from sharding.extensions import Hook
 
 if TYPE_CHECKING:
     from orchestrator.config.run_config import RunConfig
@@ -22,13 +22,12 @@ if TYPE_CHECKING:
 
 InJob = Callable[[argparse.Namespace, Sequence[str], Console], int]
 """Runs a command in a job. It gets that command's options, and the arguments from which they were parsed."""
-_FURTHER_ACTIONS: Hook[dict[str, InJob]] = Hook("orchestrator", "commands.*", "IN_SLURM_JOB")
 
 
 def declare(commands: Commands) -> None:
     """Declare the command."""
     actions: dict[str, InJob] = {"train": _train_in_job}
-    for further in _FURTHER_ACTIONS.all():
+    for further in offered_by_commands("IN_SLURM_JOB"):
         actions |= further
     actions["join"] = _join_in_job
 

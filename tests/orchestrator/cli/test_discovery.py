@@ -1,4 +1,4 @@
-"""Commands are found as files, and finding them loads nothing heavy."""
+"""Declaring the commands loads nothing heavy, and needs no extension."""
 
 import os
 import shutil

@@ -1,0 +1,57 @@
+"""Lists the modules that declare commands, and loads those that this copy of Tessera has."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
+
+COMMAND_MODULES = (
+    "orchestrator.cli.commands.checkpoints",
+    "orchestrator.cli.commands.data",
+    "orchestrator.cli.commands.doctor",
+    "orchestrator.cli.commands.export",
+    "orchestrator.cli.commands.invite",
+    "orchestrator.cli.commands.join",
+    "orchestrator.cli.commands.members",
+    "orchestrator.cli.commands.quickstart",
+    "orchestrator.cli.commands.records",
+    "orchestrator.cli.commands.set",
+    "orchestrator.cli.commands.setup",
+    "orchestrator.cli.commands.slurm",
+    "orchestrator.cli.commands.status",
+    "orchestrator.cli.commands.stop",
+    "orchestrator.cli.commands.ticket",
+    "orchestrator.cli.commands.tokenize",
+    "orchestrator.cli.commands.train",
+    "orchestrator.cli.commands.trustee",
+    "orchestrator.club.commands.backup",
+    "orchestrator.club.commands.contribute",
+    "orchestrator.club.commands.host",
+    "orchestrator.club.commands.join",
+    "orchestrator.club.commands.operate",
+    "orchestrator.club.commands.relay",
+    "orchestrator.club.commands.trustee",
+    "orchestrator.club.commands.versions",
+    "orchestrator.inference.commands.eval",
+    "orchestrator.inference.commands.generate",
+    "orchestrator.inference.commands.serve",
+    "orchestrator.open_run.commands.demo",
+    "orchestrator.open_run.commands.public_line",
+    "orchestrator.open_run.commands.public_page",
+    "orchestrator.planning.commands.plan",
+)
+"""In the order in which they declare. The core's come first, so that an extension can add an action to its commands."""
+
+
+def offered_by_commands(name: str) -> list[Any]:
+    """Return the function or constant of this name from each module that has one."""
+    return [getattr(module, name) for module in _present() if hasattr(module, name)]
+
+
+@cache
+def _present() -> list[ModuleType]:
+    """An extension's folder may have been removed, and its commands with it."""
+    return [import_module(name) for name in COMMAND_MODULES if find_spec(name.partition(".commands.")[0])]
