@@ -1,5 +1,4 @@
-"""The user's side: command line, config, data, launching, telemetry, simulation.
+"""The user's side: commands, config, data, launching, telemetry, and the extensions. See docs/architecture.md.
 
-Begin with `cli/main.py` for a command, `hosting/__init__.py` for the life of a club, `run/driver.py` for the start of a
-run, and `gateway/server.py` for a request to the API.
+Begin with `cli/main.py` for a command, and `run/driver.py` for the start of a run.
 """
