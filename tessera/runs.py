@@ -15,9 +15,9 @@ from orchestrator.run.cluster.address import host_and_port
 from orchestrator.run.ending.errors import AlreadyFinishedError, TerminatedError
 from orchestrator.run.ending.interrupts import sigterm_raises
 from orchestrator.run.features.extension import RUN_EXTENSIONS, check_extensions
-from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.local.orphans import orphaned_run
 from orchestrator.run.local.ray_job import job_exit_code
+from orchestrator.run.local.ray_privacy import use_token
 from orchestrator.run.local.sleep import kept_awake
 from orchestrator.run.preparation.unused_settings import unused_by_command
 from tessera.callbacks import CallbackList, Event, Result, Step

@@ -12,7 +12,7 @@ from hypothesis import settings
 
 from actors.transport.connections import proxy
 from orchestrator.run.ending.own_process import NO_AUTO_CONNECT
-from orchestrator.run.local.local_cluster import use_loopback, use_token
+from orchestrator.run.local.ray_privacy import use_loopback, use_token
 from tests.budget.recorder import Recorder
 from tests.budget.selection import Selection
 from tests.effort import by_effort

@@ -13,7 +13,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from orchestrator.run.local.local_cluster import LocalCluster, use_token
+from orchestrator.run.local.local_cluster import LocalCluster
+from orchestrator.run.local.ray_privacy import use_token
 
 TENSOR_BYTES = 16 << 20
 REPEATS = 12

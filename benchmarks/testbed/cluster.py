@@ -17,7 +17,8 @@ from typing import Any
 import psutil
 
 from actors.interface.fault_schedule import StepPhase
-from orchestrator.run.local.local_cluster import LocalCluster, use_token
+from orchestrator.run.local.local_cluster import LocalCluster
+from orchestrator.run.local.ray_privacy import use_token
 
 SMALL_MODEL = [
     "consensus.check_share=0",

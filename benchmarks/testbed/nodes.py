@@ -29,8 +29,8 @@ import psutil
 from actors.shards.priority import NO_MEMORY_MONITOR
 from benchmarks.testbed.node_process import CLUSTER_TIMERS, LOOPBACK
 from orchestrator.open_run.demo.machines import free_ports
-from orchestrator.run.local.local_cluster import make_private_folder, use_token, worker_python_path
-from orchestrator.run.local.ray_privacy import private_environment
+from orchestrator.run.local.local_cluster import make_private_folder, worker_python_path
+from orchestrator.run.local.ray_privacy import private_environment, use_token
 from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS
 
 START_TIMEOUT_S = 300.0

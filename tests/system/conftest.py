@@ -17,7 +17,8 @@ import psutil
 import pytest
 
 from benchmarks.testbed.cluster import BenchCluster
-from orchestrator.run.local.local_cluster import LocalCluster, use_token
+from orchestrator.run.local.local_cluster import LocalCluster
+from orchestrator.run.local.ray_privacy import use_token
 from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS
 from tests.system.fork_server import ADDRESS, COMMANDS, FORKED, fork_server
 from tests.system.ray_watch import failing_without, ray_servers

@@ -28,8 +28,7 @@ from actors.shards.priority import SHARD_NICENESS
 from benchmarks.testbed.netlab.club import CONSENT
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
-from orchestrator.run.local.local_cluster import use_token
-from orchestrator.run.local.ray_privacy import private_environment
+from orchestrator.run.local.ray_privacy import private_environment, use_token
 from tests.checkpoint.support.seaweed import URL
 from tests.ports import free_ports
 from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, committed, wait_for

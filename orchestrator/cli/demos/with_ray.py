@@ -13,7 +13,8 @@ import sys
 from collections.abc import Sequence
 
 from orchestrator.config.run_config import RayConfig
-from orchestrator.run.local.local_cluster import LocalCluster, use_token
+from orchestrator.run.local.local_cluster import LocalCluster
+from orchestrator.run.local.ray_privacy import use_token
 
 WORKER_START_S = 600
 """All workers of a job start at once on this machine. If it is busy, that takes longer than the minute of Ray."""

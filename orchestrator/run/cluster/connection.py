@@ -20,13 +20,8 @@ from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.environment.output.working_folder import restore_working_folder, working_in
 from orchestrator.run.cluster.address import ClusterUnreachableError, host_and_port
 from orchestrator.run.ending.interrupts import handlers_kept
-from orchestrator.run.local.local_cluster import (
-    LocalCluster,
-    has_this_project,
-    is_local_cluster,
-    use_loopback,
-    worker_environment,
-)
+from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, is_local_cluster, worker_environment
+from orchestrator.run.local.ray_privacy import use_loopback
 from sharding.parts import REGISTERED
 
 ANSWER_S = 10.0

@@ -12,7 +12,7 @@ from actors.participant.storage.state_dir import joined_folders, owner_folder, s
 from actors.transport.connections.address import is_loopback, split_address
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.local.local_cluster import use_loopback, use_token
+from orchestrator.run.local.ray_privacy import use_loopback, use_token
 from orchestrator.run.local.shared_home import boot_id
 
 

@@ -16,7 +16,6 @@ import json
 import logging
 import math
 import os
-import secrets
 import select
 import shutil
 import signal
@@ -39,7 +38,7 @@ from orchestrator.environment.installation.import_path import ROOT
 from orchestrator.run.ending.interrupts import children_shielded
 from orchestrator.run.ending.own_process import NO_AUTO_CONNECT
 from orchestrator.run.local.forked_workers import can_fork, start_servers, stop_servers, workers_forked
-from orchestrator.run.local.ray_privacy import private_api_server
+from orchestrator.run.local.ray_privacy import private_api_server, use_loopback
 from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS, driver_settings, only_what_actors_need
 from sharding.devices import WITHOUT_C_COMPILER
 from sharding.limits import allowed_cores, available_memory
@@ -161,25 +160,6 @@ def make_private_folder() -> str:
     raise RuntimeError(
         f"No folder for its temporary files ({reason}). Set TMPDIR to one of at most {MAX_TEMP_BYTES} characters"
     )
-
-
-def use_token(token: str = "") -> None:
-    """Authenticate this process and its children to Ray with `token`, by default the environment's or a random one.
-
-    Call this before `ray` is imported: Ray reads the token then.
-    """
-    os.environ["RAY_AUTH_MODE"] = "token"
-    os.environ["RAY_AUTH_TOKEN"] = token or os.environ.get("RAY_AUTH_TOKEN") or secrets.token_hex(32)
-
-
-def use_loopback() -> None:
-    """Let Ray use 127.0.0.1, as it does on macOS. On Linux it takes the machine's address, which a laptop may lose.
-
-    Call this also to connect to such a cluster. It holds for this process and its children.
-    """
-    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
-    if (constants := sys.modules.get("ray._private.ray_constants")) is not None:  # Ray has read the variable already
-        vars(constants)["ENABLE_RAY_CLUSTER"] = False
 
 
 def worker_python_path() -> str:

@@ -1,4 +1,4 @@
-"""Keeps a Ray that we start from contacting other machines.
+"""Keeps a Ray that we start private: it needs a token, listens on loopback, and contacts no other machine.
 
 Ray's API server asks the metadata addresses of three clouds when it starts, also with usage statistics off, and Ray has
 no setting against that. It does not ask if it finds `~/ray_bootstrap_config.yaml`.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -51,3 +53,22 @@ def private_api_server(home: Path) -> Iterator[None]:
         yield
     finally:
         Node.start_api_server = original
+
+
+def use_token(token: str = "") -> None:
+    """Authenticate this process and its children to Ray with `token`, by default the environment's or a random one.
+
+    Call this before `ray` is imported: Ray reads the token then.
+    """
+    os.environ["RAY_AUTH_MODE"] = "token"
+    os.environ["RAY_AUTH_TOKEN"] = token or os.environ.get("RAY_AUTH_TOKEN") or secrets.token_hex(32)
+
+
+def use_loopback() -> None:
+    """Let Ray use 127.0.0.1, as it does on macOS. On Linux it takes the machine's address, which a laptop may lose.
+
+    Call this also to connect to such a cluster. It holds for this process and its children.
+    """
+    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+    if (constants := sys.modules.get("ray._private.ray_constants")) is not None:  # Ray has read the variable already
+        vars(constants)["ENABLE_RAY_CLUSTER"] = False
