@@ -60,9 +60,10 @@ def _train_in_job(options: argparse.Namespace, arguments: Sequence[str], console
     from tessera.dry_run import check_run, print_settings
     from tessera.own_parts import prepared
 
-    config = with_verbose(read_config("slurm", options), options)
+    config = with_verbose(read_config("train", options), options)
     if options.dry_run:
-        check_run("train", _with_job_cluster(config))
+        # On a login node there is no job yet, whose number would name the run.
+        check_run("train", dataclasses.replace(_with_job_cluster(config), run_id=config.run_id or "slurm-0"))
         return print_settings(config)
     job_id()
     config = _with_job_cluster(config)

@@ -52,6 +52,15 @@ def test_a_dry_run_refuses_what_the_start_does(arguments, cause, capsys, tmp_pat
     assert not list(tmp_path.iterdir())
 
 
+def test_a_job_of_slurm_has_the_settings_of_train_and_shows_them_on_a_login_node(capsys, monkeypatch):
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    two_stages = ["layout.stages=2", "model.num_layers=2", "--dry-run"]
+    assert main(["train", *two_stages]) == 0
+    of_train = capsys.readouterr().out
+    assert main(["slurm", "train", *two_stages]) == 0
+    assert capsys.readouterr().out == of_train
+
+
 def test_a_dry_run_needs_no_input_of_the_cluster(capsys):
     settings = ["data.source=/shared/texts", "train.epochs=2", "faults=[kill leader at step 5000]"]
     assert main(["simulate", "--dry-run", *settings, "checkpoint.resume=/shared/kept"]) == 0

@@ -1,7 +1,7 @@
 """Founds the club of a world with one training, by the state machines and notices of `tessera host` and `tessera join`.
 
 The world chooses the stages, where the host would ask the planner. This happens before its clock starts, and nothing
-fails meanwhile: `simulation/life/` has the faults of a gathering, and the runs that follow the first.
+fails meanwhile: `tests/worlds/life/` has the faults of a gathering, and the runs that follow the first.
 """
 
 from __future__ import annotations
