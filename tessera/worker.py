@@ -55,8 +55,8 @@ PATHS = ("path", "place", "base", "folder", "file", "participants", "trial")
 Run = Callable[[RunConfig, str, Console, Watcher], int]
 """Carries out a run as `runs.run` does."""
 
-# The calls that extensions carry out. Their `api_hooks.py` has the contract of each.
-PLAN: Hook[Callable[..., object]] = Hook("orchestrator", "api_hooks", "plan")
+# The calls that extensions carry out. Each has its contract in the extension's module that is named here.
+PLAN: Hook[Callable[..., object]] = Hook("orchestrator", "operate.hooks", "plan_values")
 HOST: Hook[Callable[..., tuple[RunConfig, Run]]] = Hook("orchestrator", "api_hooks", "host")
 VERSIONS: Hook[Callable[[str], object]] = Hook("orchestrator", "api_hooks", "versions")
 BACKUP: Hook[Callable[[Path], object]] = Hook("orchestrator", "api_hooks", "backup")

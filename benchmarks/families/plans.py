@@ -11,8 +11,8 @@ from rich import get_console
 
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.planning.plan_text import render_plan
 from orchestrator.planning.planner import make_plan
+from orchestrator.planning.text.terminal import render_plan
 from sharding.plan.presets import layer_adapters, parameter_count
 
 _HEADS = {"num_attention_heads": 32, "head_dim": 128}

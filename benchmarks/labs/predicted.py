@@ -14,9 +14,9 @@ from orchestrator.planning.consortium import LabsOutlook, labs_outlook
 from orchestrator.planning.lab_jobs import lab_jobs
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.offers import USABLE_MEMORY, Cut, Offer, chosen_cut
-from orchestrator.planning.plan_text import best_settings
 from orchestrator.planning.planner import make_plan
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.text.sentences import best_settings
 
 CASES = Path(__file__).parent / "cases"
 LLAMA = [str(CASES / "run.yaml")]

@@ -17,9 +17,9 @@ from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
-from orchestrator.planning.plan_text import settings
 from orchestrator.planning.planner import make_plan
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.text.sentences import settings
 from orchestrator.testing import shards as simulated_shards
 from orchestrator.testing.network import Quality
 from sharding.config import AveragingConfig

@@ -20,9 +20,9 @@ from orchestrator.planning.gain import Gain, days_to_loss, gain_over_lab
 from orchestrator.planning.lab_alone import lab_alone
 from orchestrator.planning.lab_needs import lab_needs
 from orchestrator.planning.outlook import lab_outlook
-from orchestrator.planning.plan_text import best_settings
 from orchestrator.planning.planner import make_plan
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.text.sentences import best_settings
 from orchestrator.planning.worth.prices import MEASURED, Thinning
 from orchestrator.planning.worth.reached_loss import priced
 

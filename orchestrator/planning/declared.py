@@ -1,15 +1,13 @@
-"""The boxes that labs have declared, as offers for a cut, and what the labs gain by that cut."""
+"""The boxes that labs have declared, as offers for a cut, and the plan of that cut."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
 from orchestrator.config.run_config import RunConfig
-from orchestrator.planning.consortium import labs_outlook
-from orchestrator.planning.consortium_text import labs_rows
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.box import Box, Degrees
@@ -61,8 +59,8 @@ def declared_offers(
     return offers
 
 
-def gain_lines(config: RunConfig, offers: Sequence[DeclaredOffer], cut: Cut) -> Iterator[str]:
-    """Yield the first lines of a plan whose layout is this cut. It searches the alternatives for seconds."""
+def declared_plan(config: RunConfig, offers: Sequence[DeclaredOffer], cut: Cut) -> RunPlan:
+    """Return the plan whose layout is this cut."""
     # With cuts, the labs do not train with the replicas of this one.
     replicas = 1 if config.layout.majority_cuts else cut.layout.replicas
     config = replace(config, layout=replace(cut.layout, replicas=replicas))
@@ -75,8 +73,4 @@ def gain_lines(config: RunConfig, offers: Sequence[DeclaredOffer], cut: Cut) -> 
     layout = RunLayout(tuple(cut.layout.layers_per_stage), tuple(groups), train.microbatch_size, train.num_microbatches)
     forecasts = LayoutForecasts(config, machines)
     planned = forecasts.forecast(layout)
-    plan = RunPlan(forecasts.costs, machines, planned, [planned], (), run_tokens(config), config, config)
-    if (outlook := labs_outlook(plan)) is not None:
-        for label, text in labs_rows(plan, outlook):
-            if label in ("Gain", "With queues", "Without queues", "Together", "Jobs"):
-                yield f"{label}: {text}"
+    return RunPlan(forecasts.costs, machines, planned, [planned], (), run_tokens(config), config, config)

@@ -2,64 +2,26 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
-import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
-
-from rich.console import Console
 
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.derived_defaults import with_default_codec
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.stored.shards import find_shards
-from orchestrator.environment.output.console import PlainConsole
-from orchestrator.environment.output.files import dump, plain
-from orchestrator.planning.consortium import is_consortium, labs_outlook
-from orchestrator.planning.figures import participant_figures
-from orchestrator.planning.founders import founders_of
-from orchestrator.planning.layouts.forecasts import PlannedLayout
+from orchestrator.planning.consortium import is_consortium
+from orchestrator.planning.layouts.open_forecasts import is_planned_as_open
 from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.limits import speed_limit
 from orchestrator.planning.machines.participant import span_the_internet
-from orchestrator.planning.machines.participants_file import read_participants, written_settings
+from orchestrator.planning.machines.participants_file import CONNECTION, read_participants, written_settings
 from orchestrator.planning.machines.this_machine import measured_flops
 from orchestrator.planning.offers import is_exact_pretraining
-from orchestrator.planning.outlook import lab_outlook
-from orchestrator.planning.plan_text import best_settings, export_note, notes, reason, render_plan
-from orchestrator.planning.progress import Notify, shown_progress, silent
+from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.queue_gain import can_switch
 from orchestrator.planning.run_plan import RunPlan, plan_run
-from orchestrator.planning.unused_settings import unused_settings
-from orchestrator.planning.worth.reached_loss import priced
-from orchestrator.planning.worth.unpriced import unpriced_codecs, unpriced_settings
-from sharding.codecs.formats import codec_method
-
-
-def show_plan(
-    config: RunConfig,
-    participants: str,
-    tokens: float,
-    *,
-    as_json: bool,
-    console: Console,
-    arguments: Sequence[str] = (),
-    given: Collection[str] | None = None,
-    fastest: bool = False,
-) -> int:
-    """Print the result of `make_plan`, as text or as JSON, and return the exit code. Raises ConfigError."""
-    with shown_progress(PlainConsole(stderr=True)) as notify:
-        plan = make_plan(config, participants, tokens, arguments, given, fastest=fastest, notify=notify)
-        result = dump(plain(plan_json(plan, notify))) if as_json else render_plan(plan, notify)
-    if as_json:
-        sys.stdout.write(str(result))
-    else:
-        console.print(result)
-    return 0
 
 
 def make_plan(
@@ -105,7 +67,7 @@ def make_plan(
     )
     if not participants:
         return plan
-    return replace(plan, ignored=list(unused_settings(plan, written_settings(participants))), assumed=profile)
+    return replace(plan, ignored=list(_unused_settings(plan, written_settings(participants))), assumed=profile)
 
 
 def _over_the_internet(config: RunConfig, given: Collection[str]) -> RunConfig:
@@ -115,56 +77,25 @@ def _over_the_internet(config: RunConfig, given: Collection[str]) -> RunConfig:
     return with_default_codec(wan, given) if has_default_codec else wan
 
 
-def plan_json(plan: RunPlan, notify: Notify = silent) -> dict[str, Any]:
-    """Return a plan as plain values."""
-    founders = founders_of(plan)
-    outlook = lab_outlook(plan, notify)
-    labs = labs_outlook(plan, notify)
-    return {
-        "outlook": outlook and dataclasses.asdict(outlook),
-        "labs": labs and dataclasses.asdict(labs),
-        "export_needs_remote_code": any(export_note(plan)),
-        "best": _layout(plan.best, plan),
-        "reason": reason(plan),
-        "settings": best_settings(plan),
-        "notes": notes(plan),
-        "founders": founders and dataclasses.asdict(founders),
-        "gain_of_doubling": plan.gain_of_doubling(),
-        "chat_tokens_per_s": plan.chat_tokens_per_s,
-        "configured": _layout(plan.configured, plan) if plan.configured is not None else None,
-        "single_machine": plan.single and dataclasses.asdict(plan.single),
-        "whole_replicas": plan.whole and dataclasses.asdict(plan.whole),
-        "layouts": [_layout(one, plan) for one in plan.layouts],
-        "changes": [dataclasses.asdict(one) for one in plan.changes],
-        "participants": [dataclasses.asdict(one) for one in participant_figures(plan.best, plan)],
-    }
-
-
-def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
-    layout = planned.layout
-    forecast = planned.forecast
-    config = plan.config_of(planned)
-    has_worth = not config.model.is_pretrained and not unpriced_codecs(config, layout.stages)
-    return {
-        "stages": layout.stages,
-        "replicas": layout.replicas,
-        "replicas_per_stage": [len(group) for group in layout.groups],
-        "layers_per_stage": layout.layers,
-        "num_microbatches": layout.num_microbatches,
-        "microbatch_size": layout.microbatch_size,
-        "averaging_interval": config.averaging.interval,
-        "averaging_bits": config.averaging.bits,
-        "codec_ratio": config.codec.ratio if codec_method(config.codec.name).has_ratio else None,
-        "step_s": forecast.seconds,
-        "pipeline_s": forecast.pipeline.seconds,
-        "averaging_s": forecast.averaging_s,
-        "agreement_s": forecast.agreement_s,
-        "tokens_per_s": planned.tokens_per_s,
-        "days": plan.seconds(planned) / 86_400,
-        "goodput": planned.goodput,
-        "worth": priced(config).prices.worth(config, layout.stages) if has_worth else None,
-        "not_priced": unpriced_settings(config, layout.stages),
-        "token_factor": planned.token_factor,
-        "days_to_loss": plan.seconds_to_loss(planned) / 86_400,
-        "limit": dataclasses.asdict(speed_limit(planned)),
-    }
+def _unused_settings(plan: RunPlan, written: Collection[str]) -> Iterator[str]:
+    """Yield a sentence for each reason why a plan ignores some of the `written` keys."""
+    machines = plan.participants
+    is_open = is_planned_as_open(plan.chosen, machines)
+    sites = {machine.site for machine in machines if machine.site}
+    in_lab = sum(machine.lab is not None for machine in machines)
+    network = ("network_mbps", "network_round_trip_ms")
+    reasons: list[tuple[tuple[str, ...], str]] = []
+    if not is_open:
+        reasons.append((("stay_hours",), "only in an open run with a lab or with flowing rounds"))
+    if not is_consortium(plan.config, machines):
+        reasons.append((("time_share",), "only in a closed run of several sites"))
+    if not is_open and (in_lab == len(machines) or len(sites) == 1):
+        reasons.append(((*CONNECTION, "relayed"), "only for machines outside the lab"))
+    if not is_open and 0 < in_lab < len(machines):
+        reasons.append((network[1:], "only in an open run, or in the section `sites`"))
+    if is_open and sites:
+        reasons.append(((*network, "relayed"), "only in a closed run; an open one needs the section `lab`"))
+    for keys, reason in reasons:
+        if unused := [key for key in keys if key in written]:
+            verb = "counts" if len(unused) == 1 else "count"
+            yield f"The plan ignores {' and '.join(unused)} of the participants file, which {verb} {reason}."

@@ -16,7 +16,8 @@ from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.generation import load_model
 from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.config.loading import as_yaml, config_hash, from_yaml
-from orchestrator.planning.planner import make_plan, plan_json
+from orchestrator.planning.planner import make_plan
+from orchestrator.planning.text.plan_json import plan_json
 from orchestrator.planning.traffic_settings import loss_costs
 from orchestrator.run.preparation.start_notes import method_notes
 from sharding.codecs.boundary import build_boundary

@@ -15,9 +15,10 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.formats.labs import AUTOMATIC, LabsPlan, SeatPlan
 from orchestrator.club.formats.notice import Notice
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.planning.declared import gain_lines
+from orchestrator.planning.declared import declared_plan
 from orchestrator.planning.machines.box import DEGREES, Box, Degrees
 from orchestrator.planning.offers import Cut, DeclaredOffer, Offer, are_labs
+from orchestrator.planning.text.labs import gain_lines
 from orchestrator.run.local.join_lock import running_join, why_waiting
 from orchestrator.run.slurm.idle_watch import IdleState
 from sharding.plan.tensor_split import check_tensor_parallel
@@ -40,7 +41,7 @@ def labs_plan(config: RunConfig, offers: Sequence[Offer], cut: Cut) -> LabsPlan 
     if not seats:
         return None
     automatic = tuple(name for name in AUTOMATIC if getattr(config.local, name) == "auto")
-    return LabsPlan(seats, automatic, gain=tuple(gain_lines(config, declared, cut)) if declared else ())
+    return LabsPlan(seats, automatic, gain=tuple(gain_lines(declared_plan(config, declared, cut))) if declared else ())
 
 
 def _declared_seat(config: RunConfig, offer: DeclaredOffer, cut: Cut) -> SeatPlan:

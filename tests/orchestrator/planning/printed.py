@@ -7,8 +7,9 @@ from collections.abc import Sequence
 
 from orchestrator.config.loading import load
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.planning.plan_text import best_settings, render_plan
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.text.sentences import best_settings
+from orchestrator.planning.text.terminal import render_plan
 
 SETTING = r"[a-z]+\.[a-z_0-9]+=(?:\[[^\]]*\]|[\w-]*(?:\.\d+)?)"
 INSTEAD_OF_BEST = ("The best single machine", "Whole replicas", "The lab alone", "Two stages would", "Helps most")

@@ -14,9 +14,9 @@ from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.layouts.ranking import Ranking
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.machines.participants_file import read_participants
-from orchestrator.planning.plan_text import notes, settings
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.planning.text.sentences import notes, settings
 from orchestrator.planning.traffic_settings import MANY_MACHINES, MANY_REPLICAS_SETTINGS, many_replicas_settings
 from tests.effort import by_effort
 from tests.orchestrator.planning.printed import load_all_settings

@@ -16,16 +16,16 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.consortium import labs_outlook
-from orchestrator.planning.consortium_text import labs_rows
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.lab_jobs import lab_jobs
 from orchestrator.planning.lab_needs import lab_needs
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.offers import Offer, chosen_cut, cut_stages
-from orchestrator.planning.plan_text import best_settings, notes
 from orchestrator.planning.planner import make_plan
 from orchestrator.planning.queue_gain import planned_cuts
+from orchestrator.planning.text.labs import labs_rows
+from orchestrator.planning.text.sentences import best_settings, notes
 from sharding.plan.gradient_sums import gradient_sums
 from sharding.plan.keeping import room_on_card
 from sharding.plan.partition import share

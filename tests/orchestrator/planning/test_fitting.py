@@ -13,7 +13,7 @@ from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.fitting import chosen_settings
 from orchestrator.planning.offers import FULL_CARDS, USABLE_MEMORY, Offer, chosen_cut, cut_stages, fitted_to
-from orchestrator.planning.plan_text import chat_speed, notes, without_splitting
+from orchestrator.planning.text.sentences import chat_speed, notes, without_splitting
 from orchestrator.planning.traffic_settings import with_tuning_settings
 from tests.orchestrator.planning.printed import load_all_settings
 

@@ -21,9 +21,9 @@ from orchestrator.planning.lab_alone import lab_alone
 from orchestrator.planning.lab_needs import contributor_needs
 from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.outlook import lab_outlook
-from orchestrator.planning.plan_text import best_settings, export_note
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.planning.text.sentences import best_settings, export_note
 from orchestrator.planning.worth.reached_loss import reached_loss
 from orchestrator.run.participants.specs import initial_specs
 from sharding.plan.presets import parameter_count

@@ -6,10 +6,11 @@ import pytest
 
 from orchestrator.config.loading import load
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
-from orchestrator.planning.planner import make_plan, plan_json
+from orchestrator.planning.planner import make_plan
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.planned_step import allreduce_s
+from orchestrator.planning.text.plan_json import plan_json
 from tests.orchestrator.planning.test_costs import config
 from tests.orchestrator.planning.test_run_plan import alike
 

@@ -14,8 +14,8 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.machines.known_cards import GPUS, gpu_named, usable_gib
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.machines.participants_file import read_participants
-from orchestrator.planning.plan_text import notes
 from orchestrator.planning.planner import make_plan
+from orchestrator.planning.text.sentences import notes
 
 FILE = """\
 - name: lab

@@ -14,9 +14,9 @@ from orchestrator.config.loading import given_keys, load
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
-from orchestrator.planning.plan_text import best_settings
 from orchestrator.planning.planner import make_plan
 from orchestrator.planning.run_plan import configured_run, setting_changes
+from orchestrator.planning.text.sentences import best_settings
 from orchestrator.run.participants.specs import initial_specs
 from sharding.plan.partition import partition
 

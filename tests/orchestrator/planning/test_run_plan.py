@@ -9,9 +9,9 @@ from orchestrator.planning.layouts import candidates, search
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.search import find_layouts
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.planning.plan_text import reason
 from orchestrator.planning.run_plan import RunPlan, plan_run, setting_changes
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.planning.text.sentences import reason
 from tests.orchestrator.planning.test_costs import LAYOUT, TWO, config
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.loading import load
-from orchestrator.planning.plan_text import notes
 from orchestrator.planning.planner import make_plan
+from orchestrator.planning.text.sentences import notes
 from sharding.plan.layer_shares import LayerShares
 
 RUNS = Path(__file__).parents[3] / "cluster_configs" / "runs"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from actors.steps.pipeline.schedules import ONE_F_ONE_B
 from orchestrator.planning.layouts.forecasts import PlannedLayout
-from orchestrator.planning.plan_text import timeline
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep
+from orchestrator.planning.text.terminal import timeline
 
 
 def rows(stages: int, update_s: float = 0.0) -> list[str]:

@@ -15,7 +15,8 @@ from benchmarks.families.equality import IDS, relative_error
 from benchmarks.families.tiny_models import tiny_config
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.planning.planner import make_plan, plan_json
+from orchestrator.planning.planner import make_plan
+from orchestrator.planning.text.plan_json import plan_json
 from orchestrator.run.joining.ticket_config import install_needed
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.preparation.pretrained_start import pinned, start_lines

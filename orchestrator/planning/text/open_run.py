@@ -1,11 +1,8 @@
-"""The answer to a lab, for a terminal."""
+"""Formats the predicted gain of an open run over its lab alone, and what the lab and contributors need."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-
-from rich.table import Table
-from rich.text import Text
+from collections.abc import Iterator, Sequence
 
 from orchestrator.planning.break_even import UPLINKS_MBPS
 from orchestrator.planning.figures import DAY_S
@@ -38,23 +35,8 @@ def verdict(plan: RunPlan, outlook: LabOutlook) -> str:
     return f"Contributors do not pay. They would with uplinks of {outlook.paying_up_mbps:,.0f} Mbit/s, used all day."
 
 
-def outlook_table(plan: RunPlan, outlook: LabOutlook) -> Table:
-    """Return the lines with which the plan of a lab begins."""
-    return labelled_lines(outlook_rows(plan, outlook))
-
-
-def labelled_lines(rows: Iterable[tuple[str, str]]) -> Table:
-    """Return a table of labels and their sentences."""
-    table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, show_header=False)
-    table.add_column(style="bold", no_wrap=True)
-    table.add_column()
-    for label, text in rows:
-        table.add_row(label, Text(text))
-    return table
-
-
 def outlook_rows(plan: RunPlan, outlook: LabOutlook) -> Iterator[tuple[str, str]]:
-    """Yield the label and the text of each of these lines."""
+    """Yield the label and the text of each line with which the plan of a lab begins."""
     yield from _time_rows(plan, outlook)
     yield "The lab needs", _lab(outlook.lab)
     if outlook.contributor is not None:

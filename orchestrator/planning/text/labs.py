@@ -1,10 +1,10 @@
-"""The answer to several labs, for a terminal."""
+"""Formats the predicted speed-up of multi-lab training for `tessera plan`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orchestrator.planning.consortium import LabsOutlook, Queues, WholeReplicas
+from orchestrator.planning.consortium import LabsOutlook, Queues, WholeReplicas, labs_outlook
 from orchestrator.planning.lab_alone import LabAlone
 from orchestrator.planning.lab_jobs import LabJobs
 from orchestrator.planning.layouts.site_placement import sites_of
@@ -12,9 +12,9 @@ from orchestrator.planning.layouts.state_times import DISK_BYTES_PER_S
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.machines.participant import USUAL_TIME_SHARE
 from orchestrator.planning.majority_cuts import MOST_LABS
-from orchestrator.planning.outlook_text import days_text
 from orchestrator.planning.queue_gain import JOB_HOURS, Switching, can_switch
 from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.text.open_run import days_text
 from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_settings
 from orchestrator.telemetry.format.text import count, duration, share, size
 
@@ -44,6 +44,14 @@ def labs_rows(plan: RunPlan, outlook: LabsOutlook) -> Iterator[tuple[str, str]]:
     if outlook.alone is not None:
         yield "One lab", _alone(outlook.alone)
     yield "Whole replicas", _whole_replicas(outlook.whole_replicas)
+
+
+def gain_lines(plan: RunPlan) -> Iterator[str]:
+    """Yield what labs gain by a plan, for their founding. It searches the alternatives for seconds."""
+    if (outlook := labs_outlook(plan)) is not None:
+        for label, text in labs_rows(plan, outlook):
+            if label in ("Gain", "With queues", "Without queues", "Together", "Jobs"):
+                yield f"{label}: {text}"
 
 
 def labs_settings(outlook: LabsOutlook) -> Iterator[str]:

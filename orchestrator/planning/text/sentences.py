@@ -1,4 +1,4 @@
-"""The plan of a run for a terminal: layouts, participants, and a picture of one step."""
+"""Says what limits a plan, why its layout is the best, what that costs, and which settings give it."""
 
 from __future__ import annotations
 
@@ -7,89 +7,31 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from rich import filesize
-from rich.console import Group, RenderableType
-from rich.table import Table
-from rich.text import Text
 
 from actors.inference.serving.drafts import MODEL_ACCEPTANCE
-from actors.steps.shared.shard_jobs import JobKind
 from orchestrator.planning.chat_speed import Drafts, planned_drafts
 from orchestrator.planning.closed_run import differing_settings
-from orchestrator.planning.consortium import is_consortium, labs_outlook
-from orchestrator.planning.consortium_text import labs_rows, labs_settings
-from orchestrator.planning.figures import participant_figures
+from orchestrator.planning.consortium import is_consortium
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.founders import founder_notes, founders_of
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.link_rates import HOST_BYTES_PER_S
 from orchestrator.planning.layouts.stage_costs import extra_rounds
 from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
-from orchestrator.planning.outlook import lab_outlook
-from orchestrator.planning.outlook_text import labelled_lines, outlook_table, verdict
-from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.queue_gain import has_cuts
 from orchestrator.planning.run_plan import RunPlan
-from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.traffic_settings import MANY_MACHINES, loss_costs
 from orchestrator.planning.two_stages import CUSTODY
 from orchestrator.telemetry.format.architecture import architecture_lines
-from orchestrator.telemetry.format.text import count, duration, share, shorten, size
-from orchestrator.telemetry.terminal.mesh_map import STAGE_COLOURS
+from orchestrator.telemetry.format.text import count, duration, share
 from sharding.codecs.formats import FULL_WIDTH_RATIO
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.plan.layer_shares import LayerShares
-from sharding.plan.presets import parameter_count
 
-MAX_PARTICIPANTS = 24
-"""Rows; with more participants, the busiest ones are shown."""
-WIDTH = 68
-"""Characters of a whole step."""
-MAX_ROWS = 16
 SHORT_ROUNDS_SHARE = 0.15
 """From this share of a run's time on, the plan names its short first rounds."""
 WORTH_DOUBLING = 1.2
 """If twice the machines gain less than this, the plan says that more stop helping."""
-FORWARD, BACKWARD, LINKS, WAITING, AVERAGING, AGREEING = "░█~·=-"
-
-
-def render_plan(plan: RunPlan, notify: Notify = silent) -> RenderableType:
-    """Return what `tessera plan` prints."""
-    best = plan.best
-    outlook = lab_outlook(plan, notify)
-    first_lines: list[RenderableType] = [Text(), outlook_table(plan, outlook)] if outlook else []
-    alternatives = list(without_splitting(plan))
-    if labs := labs_outlook(plan, notify):
-        first_lines = [Text(), labelled_lines(labs_rows(plan, labs))]
-        alternatives = list(labs_settings(labs))
-    for sentence in export_note(plan):
-        first_lines += [Text(), Text(sentence)]
-    box_lines: list[RenderableType] = [Text(), _boxes(plan)] if any(best.boxes) else []
-    parts: list[RenderableType] = [
-        f"{count(parameter_count(plan.costs.model))} parameters, {_number(len(plan.participants), 'participant')}, "
-        f"{count(best.tokens)} tokens a step, {count(plan.tokens)} tokens in all",
-        *first_lines,
-        Text(),
-        _layouts(plan),
-        Text(),
-        Text(limits(plan)),
-        Text(reason(plan), "bold"),
-        Text(best_settings(plan), "cyan"),
-        *map(Text, notes(plan)),
-        *map(Text, chat_speed(plan)),
-        Text(),
-        *map(Text, alternatives),
-        *([Text(f"The lab alone: {outlook.alone.settings}")] if outlook and outlook.alone else []),
-        Text(),
-        _changes(plan),
-        Text(),
-        _participants(plan),
-        *box_lines,
-        Text(),
-        timeline(best) if best.forecast.pipeline.passes else Text(round_account(best)),
-    ]
-    if outlook and (warning := verdict(plan, outlook)):
-        parts.insert(0, Text(warning, "bold yellow"))
-    return Group(*parts)
 
 
 def export_note(plan: RunPlan) -> Iterator[str]:
@@ -116,37 +58,6 @@ def round_account(planned: PlannedLayout) -> str:
     )
 
 
-def _table(*columns: str, gap: int = 2) -> Table:
-    """Return a table that fits into 80 columns: sentences wrap, and numbers never do."""
-    table = Table(box=None, padding=(0, gap, 0, 0), pad_edge=False, header_style="dim")
-    for name in columns:
-        left = name in ("", "limit", "participant", "node", "layers", "other settings", "training")
-        table.add_column(name, justify="left" if left else "right", no_wrap=name not in ("limit", "training"))
-    return table
-
-
-def _layouts(plan: RunPlan) -> Table:
-    differs = len({one.token_factor for one in (plan.configured, *plan.layouts) if one is not None}) > 1
-    names = ("", "stages", "replicas", "microbatches", "step", "tokens/s", "in all")
-    table = _table(*names, "tokens", gap=1) if differs else _table(*names)
-    rows = [("the config", plan.configured, "")] if plan.configured is not None else []
-    rows += [("best" if one is plan.best else "", one, "bold" if one is plan.best else "") for one in plan.layouts]
-    for label, planned, style in rows:
-        layout = planned.layout
-        table.add_row(
-            label,
-            str(layout.stages),
-            _replicas(planned),
-            f"{layout.num_microbatches} × {layout.microbatch_size}",
-            duration(planned.forecast.seconds),
-            count(planned.tokens_per_s),
-            duration(plan.seconds(planned)),
-            *[f"× {planned.token_factor:.1f}"] * differs,
-            style=style,
-        )
-    return table
-
-
 def limits(plan: RunPlan) -> str:
     """Return what keeps the config and the best layout from being faster."""
     text = f"The best layout is limited by {describe_limit(plan.best, plan)}."
@@ -167,7 +78,7 @@ def _why_unfit(plan: RunPlan) -> str:
     local = plan.config.local
     if any(machine.box for machine in plan.participants):
         return (
-            f"with layout.stages={layout.stages} and {_number(local.world_size, 'GPU')} for each, its stages do not "
+            f"with layout.stages={layout.stages} and {counted(local.world_size, 'GPU')} for each, its stages do not "
             "fit the participants' GPUs, or a site's share of the model"
         )
     return f"with layout.stages={layout.stages}, its stages do not fit into the participants' memory"
@@ -219,7 +130,7 @@ def reason(plan: RunPlan) -> str:
     best = plan.best
     stages = best.layout.stages
     each = "participant" if len(best.members) == best.layout.stages else "participants"
-    text = f"{_number(stages, 'stage')} with {_replicas(best)} {each} each {'is' if stages == 1 else 'are'} "
+    text = f"{counted(stages, 'stage')} with {replica_range(best)} {each} each {'is' if stages == 1 else 'are'} "
     others = [one for one in plan.layouts if one.layout.stages != stages]
     text += "the best." if any(one.forecast.seconds < best.forecast.seconds for one in others) else "the fastest."
     fewer = next((one for one in others if one.layout.stages < stages), None)
@@ -240,7 +151,7 @@ def reason(plan: RunPlan) -> str:
         verb = "is" if spare == 1 else "are"
         costs_loss = plan.chosen.averaging.has_local_steps and best.token_factor > 1 and not plan.fastest
         what = "reaching a loss" if costs_loss else "a step"
-        text += f" {_number(spare, 'participant')} {verb} spare: with more in the stages, {what} takes longer."
+        text += f" {counted(spare, 'participant')} {verb} spare: with more in the stages, {what} takes longer."
     return text
 
 
@@ -327,7 +238,7 @@ def notes(plan: RunPlan) -> list[str]:
     elif more := len(plan.best.members) - layout.stages * layout.replicas:
         verb = "joins" if more == 1 else "join"
         found.append(
-            f"{_number(more, 'more participant')} {verb} by ticket; the run puts each where it is needed most."
+            f"{counted(more, 'more participant')} {verb} by ticket; the run puts each where it is needed most."
         )
     tunes_in_halves = plan.chosen.model.lora_rank and layout.stages == 2 < len(plan.participants)
     found += [CUSTODY] if plan.chosen.codec.even_bits or (tunes_in_halves and not plan.advice) else plan.advice
@@ -370,13 +281,15 @@ def without_splitting(plan: RunPlan) -> Iterator[str]:
         )
 
 
-def _replicas(planned: PlannedLayout) -> str:
+def replica_range(planned: PlannedLayout) -> str:
+    """Return the replicas of a stage, as a range if the stages differ."""
     fewest = planned.layout.replicas
     most = max(map(len, planned.layout.groups))
     return str(most) if fewest == most else f"{fewest} to {most}"
 
 
-def _number(count: int, noun: str) -> str:
+def counted(count: int, noun: str) -> str:
+    """Return `1 stage` or `2 stages`."""
     return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
@@ -401,107 +314,3 @@ def best_settings(plan: RunPlan) -> str:
     replicas = {} if founders is None else {"layout.replicas": str(founders.replicas)}
     degrees = differing_settings(plan.chosen, replace(plan.chosen, local=plan.best.local or plan.chosen.local))
     return settings(plan.best, plan.assumed | degrees | plan.traffic_settings | replicas)
-
-
-def _changes(plan: RunPlan) -> Table:
-    table = _table("other settings", "tokens/s", "training")
-    for change in plan.changes:
-        speed = f"× {change.speed:.2f}" if change.speed >= 0.005 else "< 0.01"
-        table.add_row(Text(change.settings), speed, Text(change.effect))
-    return table
-
-
-def _participants(plan: RunPlan) -> Table:
-    table = _table(
-        "participant", "stage", "layers", "computes", "uplink", "downlink", "sent a day", "received", "memory", gap=1
-    )
-    figures = participant_figures(plan.best, plan)
-    busiest = sorted(figures, key=lambda one: -one.busiest)[:MAX_PARTICIPANTS]
-    for one in sorted(busiest, key=figures.index):
-        table.add_row(
-            Text(shorten(one.name, 24)),
-            str(one.stage),
-            str(one.layers),
-            *(share(part) for part in (one.computes, one.uplink, one.downlink)),
-            *(size(gigabytes * 1e9) for gigabytes in (one.gb_up_per_day, one.gb_down_per_day)),
-            size(one.memory_gib * 2**30),
-        )
-    if len(figures) > MAX_PARTICIPANTS:
-        table.caption = f"The busiest {MAX_PARTICIPANTS} of {len(figures):,}; --json has all of them."
-    return table
-
-
-def _boxes(plan: RunPlan) -> Table:
-    """Return how the cards of each box share its stage, and what they wait for their bus."""
-    table = _table("node", "tensor", "data", "ZeRO", "offload", "Gbit/s", "bus waits", "each GPU", "main memory", gap=1)
-    boxes = [figures for figures in participant_figures(plan.best, plan) if figures.degrees]
-    for box in boxes[:MAX_PARTICIPANTS]:
-        degrees = box.degrees
-        assert degrees is not None and box.main_memory_gib is not None
-        table.add_row(
-            Text(shorten(box.name, 16)),
-            str(degrees.tensor_parallel),
-            str(degrees.data_parallel),
-            str(degrees.zero_stage),
-            degrees.offload,
-            f"{box.bus_gbps:,.0f}" if box.bus_gbps else "",
-            share(box.bus),
-            size(box.memory_gib * 2**30 / degrees.cards),
-            size(box.main_memory_gib * 2**30),
-        )
-    return table
-
-
-def timeline(planned: PlannedLayout) -> Text:
-    """Draw one step: a row for each stage, that of its first simulated replica. The forecast must have a timeline."""
-    forecast = planned.forecast
-    stages = planned.step.stages
-    per_cell = forecast.seconds / WIDTH
-    simulated = {one.replica for one in forecast.pipeline.passes}
-    text = Text(f"One step, {duration(forecast.seconds)}. {FORWARD} forward  {BACKWARD} backward  ")
-    text.append(f"{LINKS} only sends or receives  {WAITING} waits  {AVERAGING} averages  {AGREEING} votes, updates\n")
-    for stage, group in enumerate(stages[:MAX_ROWS]):
-        busy = _cells(forecast.pipeline, next(one for one in group if one in simulated), per_cell)
-        averaging = AVERAGING * round(forecast.averaging_by_stage[stage] / per_cell)
-        agreeing = AGREEING * round(forecast.agreement_s / per_cell)
-        text.append(f"stage {stage:<3}", "dim").append(busy, STAGE_COLOURS[stage % len(STAGE_COLOURS)])
-        text.append(averaging.ljust(WIDTH - len(busy) - len(agreeing), WAITING) + agreeing + "\n")
-    if len(stages) > MAX_ROWS:
-        text.append(f"… and {len(stages) - MAX_ROWS} more stages\n", "dim")
-    return text
-
-
-def _cells(times: PipelineTimes, replica: int, per_cell: float) -> str:
-    """Return a character for each cell. Passes shorter than a cell add up, so that they get their share of the row."""
-    cells = round(times.seconds / per_cell)
-    seconds = {kind: [0.0] * (cells + 1) for kind in (FORWARD, BACKWARD, LINKS)}
-
-    def add(kind: str, begin: float, end: float) -> None:
-        for cell in range(int(begin / per_cell), min(int(end / per_cell), cells) + 1):
-            seconds[kind][cell] += max(0.0, min(end, (cell + 1) * per_cell) - max(begin, cell * per_cell))
-
-    for one in times.passes:
-        if one.replica == replica:
-            middle = one.begin + (one.end - one.begin) * _forward_share(one.kind)
-            add(FORWARD, one.begin, middle)
-            add(BACKWARD, middle, one.end)
-    for use in times.link_uses:
-        if use.replica == replica:
-            add(LINKS, use.begin, use.end)
-    row = ""
-    undrawn = {FORWARD: 0.0, BACKWARD: 0.0}
-    for forward, backward, links in zip(*(seconds[kind][:cells] for kind in (FORWARD, BACKWARD, LINKS)), strict=True):
-        undrawn[FORWARD] += forward
-        undrawn[BACKWARD] += backward
-        if forward + backward > 0 and sum(undrawn.values()) > per_cell / 2:
-            is_forward = not backward or (forward > 0 and undrawn[FORWARD] > undrawn[BACKWARD])
-            row += FORWARD if is_forward else BACKWARD
-            undrawn[row[-1]] -= per_cell
-        else:
-            row += LINKS if links > per_cell / 2 else WAITING
-    return row
-
-
-def _forward_share(kind: JobKind) -> float:
-    """Return which part of a pass is a forward pass."""
-    return {JobKind.BACKWARD: 0.0, JobKind.WEIGHTS: 0.0, JobKind.LOSS: 1 / 3}.get(kind, 1.0)
