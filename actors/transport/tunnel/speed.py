@@ -25,8 +25,6 @@ BLOCK_BYTES = 1 << 18
 SIZES = tuple(1 << power for power in range(16, 28))
 """The transfers of one direction, until one takes `ENOUGH_S`. The earlier ones end TCP's slow start."""
 ENOUGH_S = 1.0
-Pace = Callable[[int], float]
-"""Counts bytes, and returns the seconds until more may follow."""
 Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -68,10 +66,10 @@ async def _seconds_of(connections: Sequence[Ends], direction: str, nbytes: int) 
     async def transfer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         write_line(writer, f"{direction} {nbytes}")
         if direction == "up":
-            await _send(writer, nbytes, _unpaced)
+            await _send(writer, nbytes)
             await read_line(reader)
         else:
-            await _receive(reader, nbytes, _unpaced)
+            await _receive(reader, nbytes)
 
     loop = asyncio.get_running_loop()
     began = loop.time()
@@ -81,11 +79,7 @@ async def _seconds_of(connections: Sequence[Ends], direction: str, nbytes: int) 
     return loop.time() - began
 
 
-def _unpaced(nbytes: int) -> float:
-    return 0.0
-
-
-async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pace: Pace = _unpaced) -> None:
+async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Be the relay of a measurement. Raises OSError at its end, and ValueError for a request that it does not allow."""
     left = MAX_BYTES
     async with asyncio.timeout(MAX_S):
@@ -96,26 +90,26 @@ async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, pac
                 raise ValueError("it asks for more bytes than a measurement may have")
             left -= nbytes
             if direction == "up":
-                await _receive(reader, nbytes, pace)
+                await _receive(reader, nbytes)
                 write_line(writer, "done")
             else:
-                await _send(writer, nbytes, pace)
+                await _send(writer, nbytes)
 
 
-async def _send(writer: asyncio.StreamWriter, nbytes: int, pace: Pace) -> None:
+async def _send(writer: asyncio.StreamWriter, nbytes: int) -> None:
     for sent in range(0, nbytes, BLOCK_BYTES):
         block = bytes(min(BLOCK_BYTES, nbytes - sent))
-        await asyncio.sleep(pace(len(block)))
+        await asyncio.sleep(0)  # a connection that is always ready would keep the loop for itself
         writer.write(block)
         async with asyncio.timeout(SILENCE_S):
             await writer.drain()
 
 
-async def _receive(reader: asyncio.StreamReader, nbytes: int, pace: Pace) -> None:
+async def _receive(reader: asyncio.StreamReader, nbytes: int) -> None:
     while nbytes:
         async with asyncio.timeout(SILENCE_S):
             block = await reader.read(min(BLOCK_BYTES, nbytes))
         if not block:
             raise ConnectionResetError("the connection has ended")
         nbytes -= len(block)
-        await asyncio.sleep(pace(len(block)))
+        await asyncio.sleep(0)  # a connection that is always ready would keep the loop for itself
