@@ -10,7 +10,7 @@ import ssl
 import struct
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -20,7 +20,6 @@ from aiohappyeyeballs import AddrInfoType, start_connection
 from actors.transport.connections.address import is_loopback, join_address, split_address
 from actors.transport.connections.connection import SHUTDOWN_S
 from actors.transport.connections.proxy import PeerNotReachedError, ProxiedSocket, Proxy, ProxyError, own_ways, ways_to
-from actors.transport.connections.race import Attempt, first_connection
 from actors.transport.security import tls
 
 logger = logging.getLogger("tessera.transport")
@@ -60,6 +59,7 @@ _warned: set[str] = set()
 _MAX_REMEMBERED = 256
 
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.BufferedProtocol)
+_Attempt = Callable[[], Coroutine[None, None, socket.socket]]
 
 
 async def open_listener(host: str, port: int, buffer: int | None) -> socket.socket:
@@ -149,7 +149,7 @@ async def _connect(
     addresses: Sequence[str], buffer: int | None, errors: list[OSError], *, shared: bool
 ) -> socket.socket:
     direct: list[str] = []
-    attempts: list[Attempt] = []
+    attempts: list[_Attempt] = []
     for address in addresses:
         ways = ways_to(*split_address(address))
         if ways.is_direct:
@@ -162,7 +162,7 @@ async def _connect(
     if direct:
         place = len(attempts) if is_proxy_first else 0
         attempts.insert(place, partial(_connect_directly, direct, buffer, shared=shared))
-    if (sock := await first_connection(attempts, WAY_HEAD_START_S, errors)) is None:
+    if (sock := await _first_connection(attempts, WAY_HEAD_START_S, errors)) is None:
         raise _failure(errors)
     if not isinstance(sock, ProxiedSocket):
         _proxied.pop(host, None)
@@ -401,3 +401,38 @@ def set_options(sock: socket.socket, buffer: int | None) -> None:
     if buffer is not None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, buffer)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer)
+
+
+async def _first_connection(
+    attempts: Sequence[_Attempt], head_start_s: float, errors: list[OSError]
+) -> socket.socket | None:
+    """Try several ways to a peer, each a little later, and return the first connection; None if all fail.
+
+    Args:
+        attempts: in the order in which they begin. Each raises OSError if it fails.
+        head_start_s: the next one begins after this time, or when one has failed.
+        errors: gets the errors as they come, so that a caller that is cancelled knows them, too.
+    """
+    waiting = list(attempts)
+    running: list[asyncio.Task[socket.socket]] = []
+    try:
+        while waiting or running:
+            if waiting:
+                running.append(asyncio.create_task(waiting.pop(0)()))
+            await asyncio.wait(running, timeout=head_start_s if waiting else None, return_when=asyncio.FIRST_COMPLETED)
+            for task in [task for task in running if task.done()]:
+                running.remove(task)
+                try:
+                    return task.result()
+                except OSError as error:
+                    errors.append(error)
+        return None
+    finally:
+        for task in running:
+            task.cancel()
+            task.add_done_callback(_close_unused)
+
+
+def _close_unused(task: asyncio.Task[socket.socket]) -> None:
+    if not task.cancelled() and task.exception() is None:
+        task.result().close()

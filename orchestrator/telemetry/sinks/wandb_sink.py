@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
 import math
 import os
 import queue
 import re
+import secrets
 import shlex
 import sys
 import threading
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+from pydantic import TypeAdapter
 
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.data.lessons.scores import set_figures
+from orchestrator.environment.output.files import write_atomic
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.environment.output.working_folder import restore_working_folder
 from orchestrator.telemetry.format.changes import shown_changes
@@ -27,7 +32,6 @@ from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError
 from orchestrator.telemetry.sinks.recorder import record_from
-from orchestrator.telemetry.sinks.wandb_curves import Curves, curves_path, read_curves, write_curves
 from orchestrator.telemetry.sinks.wandb_files import has_steps, offline_files
 from orchestrator.telemetry.sinks.wandb_steps import StepLog
 from sharding.plan.steering import Change
@@ -52,6 +56,8 @@ MAX_QUEUED_STEPS = 10_000
 """Steps beyond this are taken from the journal later."""
 MAX_RESTARTS = 3
 """How often wandb's own process is started again at once. A scheduler signals it with all others."""
+_IDS = ".wandb-ids"
+"""A folder beside those of runs. It has wandb's id of the last training run in each checkpoint folder."""
 
 
 @dataclass(frozen=True)
@@ -83,7 +89,7 @@ class WandbSink:
         self._folder = folder.absolute()  # a service of wandb that runs already may have another working directory
         self._files = files_folder(self._folder)
         checkpoint = config.get("checkpoint", {})
-        self._id_file = curves_path(self._folder.parent, str(checkpoint.get("url") or run_id))
+        self._id_file = _curves_path(self._folder.parent, str(checkpoint.get("url") or run_id))
         self._resumed = str(checkpoint.get("resume") or "")
         self._arguments: dict[str, Any] = {
             "mode": mode,
@@ -193,7 +199,7 @@ class WandbSink:
             self._unlogged = self._next()
             if self._unlogged is None:
                 return
-        if self._trains and (earlier := read_curves(self._id_file)) is not None:
+        if self._trains and (earlier := _read_curves(self._id_file)) is not None:
             self._has_begun.wait()
             if self._first_step is None and not self._outcome:  # another process may be logging to these curves
                 return
@@ -224,7 +230,7 @@ class WandbSink:
             else:
                 if row.figures["step"] < curves.complete_before:  # the steps from here on are trained again
                     curves.complete_before = row.figures["step"]
-                    write_curves(self._id_file, curves)
+                    _write_curves(self._id_file, curves)
                 steps.add(row.figures)
                 self._has_logged = True
             self._unlogged = None
@@ -237,12 +243,12 @@ class WandbSink:
         if has_trained:
             curves.complete_before = steps.next_step
             curves.complete_files = [path.parent.name for path in self._offline_files(curves)]
-            write_curves(self._id_file, curves)
+            _write_curves(self._id_file, curves)
 
     def _step_log(self, run: Any, curves: Curves) -> StepLog:
         """Return the log of a new connection, which knows what wandb has already."""
         output = self._folder.parent
-        trunk = read_curves(curves_path(output, self._resumed)) if self._resumed else None
+        trunk = _read_curves(_curves_path(output, self._resumed)) if self._resumed else None
         steps = StepLog(
             run.log,
             _line_values,
@@ -315,7 +321,7 @@ class WandbSink:
         self._curves = curves
         if self._folder.name not in curves.reports:
             curves.reports.append(self._folder.name)
-        write_curves(self._id_file, curves)
+        _write_curves(self._id_file, curves)
         return run, curves
 
     def _next(self) -> _Row | None:
@@ -393,3 +399,44 @@ def _mfu(record: CommitRecord) -> float | None:
     if not profiles:
         return None
     return sum(profile.flops_per_s for profile in profiles) / sum(profile.peak_flops for profile in profiles)
+
+
+@dataclass
+class Curves:
+    """One run of wandb, which all starts of a training run share. It is stored, so that the next one continues it."""
+
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+    reports: list[str] = field(default_factory=list)
+    """Names of the report folders of the starts. Their journals have the steps."""
+    complete_before: int = 0
+    """wandb is known to have all steps before this one. Of later ones, it has lost those that a killed start held."""
+    complete_files: list[str] = field(default_factory=list)
+    """Names of the offline runs that `complete_before` accounts for, which need not be read again."""
+
+
+_CURVES_FILE = TypeAdapter(Curves)
+
+
+def _curves_path(output: Path, training: str) -> Path:
+    """Return the file with the id of the curves of a training run, which its checkpoint folder or its id names."""
+    return output / _IDS / hashlib.sha256(training.rstrip("/").encode()).hexdigest()[:32]
+
+
+def _read_curves(path: Path) -> Curves | None:
+    """Return what is remembered; None if there is nothing, or it is damaged."""
+    try:
+        id_ = path.read_text()
+    except (OSError, ValueError):
+        return None
+    with contextlib.suppress(OSError, ValueError):  # earlier releases have stored only the id
+        curves = _CURVES_FILE.validate_json(path.with_suffix(".json").read_bytes())
+        if curves.id == id_:
+            return curves
+    return Curves(id_) if id_ else None
+
+
+def _write_curves(path: Path, curves: Curves) -> None:
+    """Remember the curves. If that fails, the next start begins new ones."""
+    with contextlib.suppress(OSError):
+        write_atomic(path.with_suffix(".json"), _CURVES_FILE.dump_json(curves).decode())
+        write_atomic(path, curves.id)

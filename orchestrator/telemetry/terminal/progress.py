@@ -15,6 +15,7 @@ from rich.text import Text
 
 from actors.interface.status import Event, MeshStatus, RunPhase
 from actors.run_events.base import Severity
+from actors.run_events.weights import SourceUnusable, WeightsProgress
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import count, duration, loss, margins, shorten, size, sparkline
 from orchestrator.telemetry.incidents.incident import Incident
@@ -23,7 +24,6 @@ from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.terminal.mesh_map import stage_map
 from orchestrator.telemetry.terminal.progress_stats import ProgressStats
-from orchestrator.telemetry.terminal.weight_bars import WeightBars
 
 SYMBOLS = {Severity.INFO: "·", Severity.WARNING: "!", Severity.ERROR: "✗"}
 """The symbols that begin a line. They alone distinguish the severities."""
@@ -40,6 +40,7 @@ PLAIN_PHASES = ("waiting", "building")
 COLOURS = {Severity.INFO: "", Severity.WARNING: "yellow", Severity.ERROR: "bold red"}
 MAX_BOUNDARIES = 4
 """With more boundaries than this their mean and range are shown instead of each."""
+MAX_BARS = 8
 
 
 def incident_line(incident: Incident) -> str:
@@ -396,3 +397,30 @@ def make_progress(
     if is_live(kind, console):
         return LiveProgress(console, run_id, steps, verbose=verbose, codec=codec, is_plain=is_plain)
     return LineProgress(console, steps, verbose=verbose, codec=codec, is_plain=is_plain)
+
+
+class WeightBars:
+    """Progress bars of the participants that download or quantise their weights. Any thread may call `lines`."""
+
+    def __init__(self) -> None:
+        self._working: dict[str, WeightsProgress] = {}
+
+    def take(self, event: Event) -> None:
+        """Move a participant's bar, or remove it when its work has ended."""
+        if event.name in (WeightsProgress.__name__, SourceUnusable.__name__):
+            working = {name: one for name, one in self._working.items() if name != event.participant}
+            if event.name == WeightsProgress.__name__ and event.data["done_bytes"] < event.data["total_bytes"]:
+                working[event.participant] = WeightsProgress(**event.data)
+            self._working = working
+
+    def lines(self) -> list[RenderableType]:
+        """Return the bars; none if nobody is at work."""
+        table = Table.grid(padding=(0, 2), expand=True)
+        for ratio in (None, 1, None):
+            table.add_column(no_wrap=True, ratio=ratio)
+        for name, one in sorted(self._working.items())[:MAX_BARS]:
+            left = f"  {duration(one.remaining_s)} left" if one.remaining_s else ""
+            bar = ProgressBar(one.total_bytes, one.done_bytes)
+            amount = f"{size(one.done_bytes)} of {size(one.total_bytes)}"
+            table.add_row(Text(f"{shorten(name, 20)} {one.work}"), bar, Text(amount + left))
+        return [table] if table.rows else []
