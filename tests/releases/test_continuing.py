@@ -26,6 +26,7 @@ from tests.releases.conftest import FOLDER
 from tests.releases.stored_world import StoredWorld
 from tests.releases.test_stored_rounds import founders
 from tests.releases.test_switched_labs import second_cut
+from tests.worlds.runtime.generating_shards import inference_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 
@@ -112,7 +113,7 @@ def test_a_club_that_has_finished_training_loads_its_version_again(moment, tmp_p
         trustees.append(Trustee(key, StoredRuns(Store.open(spec.checkpoint.resume)), policy, print))
 
     def has_weights(home):
-        situation = home.runtime.serving.protocol.context.situation if home.runtime else None
+        situation = inference_of(home.runtime).serving.protocol.context.situation if home.runtime else None
         return situation is not None and situation.stage >= 0 and situation.held == situation.newest >= 0
 
     with StoredWorld(specs) as world:
