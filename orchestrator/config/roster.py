@@ -94,6 +94,8 @@ class Roster:
 
     def is_signed_by(self, authority: bytes) -> bool:
         """Return whether the owner with this PEM certificate has signed the founders."""
+        if not self.signature:  # as at a site that joins, whose members have no keys and so make no view
+            return False
         text = founding_text(self.run_id, voters_of(self.members))
         try:
             return is_signed(authority_id(authority), text, bytes.fromhex(self.signature))

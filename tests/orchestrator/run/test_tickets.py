@@ -27,7 +27,7 @@ from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.pasted_ticket import PREFIX
 from orchestrator.run.participants.run_settings import shared_settings
-from orchestrator.run.participants.site_tickets import checked_roster, site_specs
+from orchestrator.run.participants.site_tickets import checked_roster, site_genesis, site_specs
 from orchestrator.run.participants.tickets import Ticket
 from tests.orchestrator.config.resolved import load_resolved
 
@@ -117,6 +117,12 @@ def test_a_joiner_keeps_its_key_and_gets_a_stage_from_the_run(ticket: Ticket) ->
     identity = Identity.load_or_create(Path(spec.folder))
     crypto = RunCrypto(identity, "a-run")
     assert crypto.certified(identity.peer_id, crypto.credential)
+
+
+def test_a_joiner_knows_the_owner_of_the_run_but_not_its_founders(ticket: Ticket, tmp_path: Path) -> None:
+    genesis = site_genesis(joining_config(ticket, prepare(ticket), []))
+    assert genesis is not None and not genesis.is_known
+    assert (genesis.run_id, genesis.authority) == ("a-run", Owner.load(tmp_path / "owner").ca_pem.decode())
 
 
 def test_a_joiner_advertises_no_address_until_it_is_given_one(ticket: Ticket) -> None:
