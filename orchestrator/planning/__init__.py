@@ -24,7 +24,6 @@ NCCL's buffers and a margin of 1 %.
 """
 
 HOOK_MODULES = (
-    "orchestrator.planning.api_hooks",
     "orchestrator.planning.doctor_hooks",
     "orchestrator.planning.driver_hooks",
     "orchestrator.planning.operate.hooks",

@@ -50,6 +50,14 @@ def test_every_module_of_commands_is_listed():
     assert set(COMMAND_MODULES) == {name for name in load() if re.fullmatch(r"orchestrator\.\w+\.commands\.\w+", name)}
 
 
+def test_every_listed_module_of_hooks_exists():
+    """A missing one would break its hooks for all extensions."""
+    packages = [name for name, module in load().items() if re.search(r"(?m)^HOOK_MODULES\b", module.text)]
+    listed = {name for package in packages for name in import_module(package).HOOK_MODULES}
+    assert "orchestrator.club.api_hooks" in listed
+    assert listed - load().keys() == set()
+
+
 def test_each_hook_is_filled():
     """A misspelt name would look like an extension that is absent."""
     calls = [
