@@ -1,4 +1,8 @@
-"""The specification from which one participant is started: plain values, without keys and tensors."""
+"""Everything that one participant is started with, as plain values without keys or tensors.
+
+`ParticipantSections` has the sections of the run's config that a participant reads. `ParticipantSpec` adds who this
+participant is: its name, stage, folder and address. `step_setup` derives the step protocol's settings from that.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +47,10 @@ MIN_TIMEOUT_S = {"local": 20.0, "lan": 20.0, "wan": 40.0}
 with more, the run waits longer for lost ones that gossip has not noticed."""
 
 BYTES_PER_PARAMETER = 20
-"""Memory of a stage: weights, gradient, two moments and the accumulator in fp32. Activations need more."""
+"""Bytes for each trained parameter: its weight, gradient, two moments and accumulator in fp32. Activations need more.
+"""
 BYTES_PER_FROZEN = 4
-"""A frozen parameter has nothing but its value."""
+"""Bytes for each frozen parameter, which has neither a gradient nor optimizer state."""
 STATES = "states"
 """The folder with a participant's snapshots."""
 _USES_SHARDS: Hook[Callable[[ParticipantSections], bool]] = Hook("actors", "shard_hooks", "uses_shards")
@@ -92,18 +97,19 @@ class ParticipantSpec(ParticipantSections):
     replica: int
     """Index among the replicas of its stage, for display, emulation and faults."""
     stage: StageSpec
-    """`unassigned_stage` for a participant that joins and gets its stage from the run."""
+    """The stage that it serves; `unassigned_stage` for a participant that joins and gets its stage from the run."""
     folder: str
     """Folder of its key, certificate and state, on its machine. Empty: one that Tessera makes."""
     config_hash: str
     fingerprint: str
     """Hash of the run's documents, tokens and samples."""
     tokens: TokenSourceOpener
+    """Opens the run's corpus on the participant's machine."""
     address: ListenAddress = field(default_factory=ListenAddress)
     sink: ReportSinkOpener | None = None
     """Opens the run's report, which a participant writes if no driver does."""
     spare: bool = False
-    """It keeps the state of a stage up to date, and computes only if it is needed."""
+    """Whether it only keeps the state of its stage up to date, and computes only when it is needed."""
     config_text: str = ""
     """The run's config as YAML, for tickets."""
     needs: ShardNeeds = field(default_factory=ShardNeeds)
@@ -119,13 +125,14 @@ class ParticipantSpec(ParticipantSections):
     founders: tuple[tuple[str, int], ...] = ()
     """Peer id and stage of the participants that an invitation names; empty without one."""
     held_before: tuple[Holding, ...] = ()
-    """What was held in the runs that this one resumes."""
+    """Which layers each key has held in the runs that this one resumes. They still count against its share of the
+    model."""
     profile_steps: tuple[int, ...] = ()
-    """`telemetry.profile_steps`."""
+    """The steps to profile, from `telemetry.profile_steps`."""
     mirror: str = ""
-    """The URL at which it reads the driver's folder, if `checkpoint.url` is its own folder on a Ray node."""
+    """The URL at which it reads the driver's checkpoint folder, if `checkpoint.url` is a local folder on a Ray node."""
     disk: str = ""
-    """Names the disk of that own folder, in hexadecimal digits."""
+    """Hexadecimal digits that identify the disk with that node's local checkpoint folder."""
     is_supervised: bool = False
     """Whether a driver replaces it when its node goes. It then needs a lease, and heeds warnings about that node."""
     node: str = ""
@@ -155,11 +162,12 @@ class ParticipantSpec(ParticipantSections):
 
     @property
     def shard_local(self) -> LocalConfig:
-        """`local` with what `auto` means for its shards: their device, and whether they recompute all blocks."""
+        """The section `local` for the shards, with `auto` resolved for the device and activation checkpointing."""
         local = self.local
         if local.device == "auto":  # a GPU that torch cannot use is an error
             local = replace(local, device="cuda" if self.needs.gpus else "cpu")
-        shares_gpu = 0 < self.needs.gpus < 1 or self.shares_shards  # what is free there now has other uses
+        # With `auto`, activations fill a GPU's free memory. On a shared GPU, others may need that memory later.
+        shares_gpu = 0 < self.needs.gpus < 1 or self.shares_shards
         if local.activation_checkpointing == "auto" and (shares_gpu or local.device != "cuda"):
             return replace(local, activation_checkpointing=True)
         return local
@@ -172,7 +180,7 @@ class ParticipantSpec(ParticipantSections):
 
     @property
     def offered_relay_mbps(self) -> float:
-        """What it would relay for others: nothing if they cannot connect to it."""
+        """The bandwidth that it offers as a relay for others; 0 if they cannot connect to it."""
         return 0.0 if self.address.advertised_host == NOWHERE else self.mesh.relay_mbps
 
     @property
@@ -187,7 +195,7 @@ class ParticipantSpec(ParticipantSections):
 
     @cached_property
     def steering(self) -> Steering:
-        """The settings and samples of each step, until the run decides on a change."""
+        """The schedule of settings and samples for each step, before any change that the run decides on."""
         return first_steering(self, self.checkpoint, self.codec_steps)
 
     def prepared_values(self, step: int) -> int:
@@ -197,10 +205,11 @@ class ParticipantSpec(ParticipantSections):
         return calibration_values(self.codec, self.model, self.stage)
 
     def saves_averages(self, commit: int, *, ends_early: bool = False) -> bool:
-        """Whether a commit's checkpoint has the optimizer's averages, which are two thirds of it with AdamW.
+        """Whether a commit's checkpoint includes the optimizer's moving averages, two thirds of its size with AdamW.
 
-        A club's members keep the last one of each training for years, and the next version has a schedule of its own.
-        Only a constant rate simply goes on.
+        Only the last checkpoint of a club's training run omits them. Members keep that one for years, and the next
+        version starts a learning rate schedule of its own. With a constant rate, training simply goes on, so they are
+        kept.
         """
         if self.checkpoint.is_on_nodes or not self.checkpoint.keepers or self.optimizer.schedule == "constant":
             return True
@@ -217,7 +226,7 @@ class ParticipantSpec(ParticipantSections):
         return ascii_name(self.name)
 
     def serving(self, stage: int) -> ParticipantSpec:
-        """The same participant with another stage."""
+        """Return this spec for the same participant after a move to another stage."""
         return replace(self, stage=partition(self.model, self.layout.stages, self.layout.layers_per_stage)[stage])
 
 
@@ -232,23 +241,25 @@ def first_steering(sections: Sections, checkpoint: CheckpointConfig, steps: Code
 
 
 def stage_bytes(model: ModelConfig, stage: StageSpec) -> int:
-    """Return the memory of a stage, without activations."""
+    """Return the bytes of memory that a stage needs, without activations."""
     trained = trained_parameters(model, stage)
     return BYTES_PER_PARAMETER * trained + BYTES_PER_FROZEN * (stage_parameters(model, stage) - trained)
 
 
 def step_setup(spec: ParticipantSpec) -> StepSetup:
-    """Return the settings of the step protocol."""
+    """Derive the step protocol's settings from a participant's spec."""
     train = spec.train
     optimizer = spec.optimizer
     steps = spec.codec_steps
     stages = partition(spec.model, spec.layout.stages, spec.layout.layers_per_stage)
     layouts = tuple(gradient_layout(spec.model, stage, spec.codec) for stage in stages)
-    opened = [layout for stage, layout in enumerate(layouts) if stage not in spec.layout.reserved]
-    largest = max(opened or layouts, key=lambda layout: layout.parameters)
+    # The size of an average is estimated for the largest stage that is not reserved for founders.
+    open_layouts = [layout for stage, layout in enumerate(layouts) if stage not in spec.layout.reserved]
+    largest = max(open_layouts or layouts, key=lambda layout: layout.parameters)
     return StepSetup(
         **StepSections.taken_from(spec),
-        steps=steps.total(train.steps) if spec.site.trains else spec.checkpoint.first_commit + 1,  # never reached
+        # A run that does not train gets a last step that it never reaches, so that it does not finish.
+        steps=steps.total(train.steps) if spec.site.trains else spec.checkpoint.first_commit + 1,
         codec_steps=steps,
         calibration_lengths=tuple(calibration_values(spec.codec, spec.model, stage) for stage in stages),
         gradient_layouts=layouts,

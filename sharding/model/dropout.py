@@ -21,7 +21,7 @@ from sharding.parallel.layers import SlicedLinear
 from sharding.plan.pairs import PassId
 
 SPARE_TOKENS = 64
-"""Sequence parallelism pads the tokens to a multiple of its ranks."""
+"""The number of extra keys in each row, because sequence parallelism pads the tokens to a multiple of its ranks."""
 
 
 class AdapterDropout:
@@ -34,8 +34,13 @@ class AdapterDropout:
         self._keys_BT: Tensor | None = None
         for name, layer in stage.named_modules() if rate else ():
             if isinstance(layer, SlicedLinear) and layer.lora_scale:
-                held = layer.weight_slice
-                keys_D = self._keys(name, held.shape[1]).narrow(0, held.offsets[1], held.sizes[1]) | 1
+                weight_slice = layer.weight_slice
+                # Keys are drawn for the whole layer and then sliced, so the mask does not depend on tensor parallelism.
+                # They are made odd, because multiplying by an odd number permutes the values modulo 2**32.
+                keys_D = (
+                    self._keys(name, weight_slice.shape[1]).narrow(0, weight_slice.offsets[1], weight_slice.sizes[1])
+                    | 1
+                )
                 layer.lora_A.register_forward_pre_hook(partial(self._drop, keys_D))
 
     def run(self, forward: Callable[[], Tensor], id: PassId | None, rows: range, tokens: int) -> Tensor:
@@ -45,16 +50,22 @@ class AdapterDropout:
             keys_BT = torch.stack([self._keys(f"{id.step} {id.index} {row}", tokens + SPARE_TOKENS) for row in rows])
         self._keys_BT = keys_BT
         result = forward()
-        if self._rate and result.requires_grad:  # activation checkpointing runs the blocks again
+        # Activation checkpointing runs the blocks again in the backward pass. Other microbatches may have replaced the
+        # keys by then, so a hook restores them.
+        if self._rate and result.requires_grad:
             result.register_hook(lambda _: setattr(self, "_keys_BT", keys_BT))  # type: ignore[no-untyped-call]
         return result
 
     def _keys(self, name: str, count: int) -> Tensor:
-        """The first keys do not depend on their number, so trimming a microbatch does not change its mask."""
+        """Return `count` pseudo-random int32 keys for `name`.
+
+        The first keys do not depend on `count`, so trimming a microbatch does not change its mask.
+        """
         data = hashlib.shake_128(f"dropout {self._seed} {name}".encode()).digest(4 * count)
         return torch.frombuffer(bytearray(data), dtype=torch.int32).to(self._device)
 
     def _drop(self, keys_D: Tensor, adapter: nn.Module, inputs: tuple[Tensor]) -> Tensor:
+        """Mask an adapter's input, and scale the rest up to keep its expected value. This is a forward pre-hook."""
         (x,) = inputs
         keys_BT = self._keys_BT
         if keys_BT is None:
@@ -65,5 +76,6 @@ class AdapterDropout:
             keys = keys_BT[:, : tokens // rows]
         else:  # an expert gets only some of the tokens
             keys = keys_BT.flatten()[torch.arange(tokens, device=x.device) % keys_BT.numel()]
+        # The int32 product wraps around, so it is uniform from -2**31 on. The lowest `rate` of that range is dropped.
         is_kept = keys.reshape(*x.shape[:-1], 1) * keys_D >= int(self._rate * 2**32) - 2**31
         return x * is_kept / (1 - self._rate)

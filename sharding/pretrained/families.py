@@ -1,4 +1,8 @@
-"""Reads a model's config.json into settings, and refuses what would compute otherwise here. Does not import torch."""
+"""Translates a Hugging Face config.json into the settings of the built-in decoder. Does not import torch.
+
+A model that this decoder would compute differently from transformers is refused. The tables below have the model
+families, transformers' defaults, and the options that the decoder does not implement.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ DEFAULTS: dict[str, dict[str, Any]] = {
     "qwen2": {"max_position_embeddings": 32_768, "num_key_value_heads": 32, "sliding_window": 4096},
     "qwen3": {"max_position_embeddings": 32_768, "num_key_value_heads": 32, "sliding_window": 4096, "head_dim": 128},
 }
-"""What transformers takes where a config says nothing."""
+"""`model_type` -> the values that transformers uses for keys that a config.json omits."""
 SIZES = {
     "vocab_size": "vocab_size",
     "hidden_size": "hidden_size",
@@ -31,7 +35,7 @@ SIZES = {
     "intermediate_size": "intermediate_size",
     "max_positions": "max_position_embeddings",
 }
-"""Our setting -> that of config.json."""
+"""Field of `ModelConfig` -> its key in config.json."""
 FIXED = {
     "hidden_act": ("silu", "swish"),
     "attention_bias": (False,),
@@ -45,11 +49,12 @@ FIXED = {
     "truncate": (True,),
     "is_causal": (True,),
 }
-"""Settings of a config and of its rotary positions that may only be missing or have these values."""
+"""Key of config.json or of its RoPE settings -> the only values that the decoder implements. A key may also be missing.
+"""
 
 
 class OtherArchitectureError(ValueError):
-    """The built-in decoder does not compute a model. transformers' modules may."""
+    """The built-in decoder cannot compute this model, but transformers' own modules may be able to."""
 
 
 def model_config(source: str, revision: str) -> dict[str, Any]:
@@ -77,26 +82,29 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
         raise OtherArchitectureError(f"its type is {family!r:.60}, and Tessera's built-in decoder has {KNOWN}")
     config = {**DEFAULTS[family], **config}
     _check_is_plain(config, family)
-    found: dict[str, Any] = {ours: _whole(config, theirs) for ours, theirs in SIZES.items()}
+    sizes: dict[str, Any] = {ours: _whole(config, theirs) for ours, theirs in SIZES.items()}
     head_size = _whole(config, "head_dim", 0)
     pad = config.get("pad_token_id")
     return (
-        found
+        sizes
         | _rotary_settings(config)
         | quantization_settings(config)
         | {
             "family": family,
-            "num_kv_heads": _whole(config, "num_key_value_heads", found["num_heads"]),
-            "head_dim": 0 if head_size * found["num_heads"] == found["hidden_size"] else head_size,
+            "num_kv_heads": _whole(config, "num_key_value_heads", sizes["num_heads"]),
+            # 0 stands for the usual hidden_size / num_heads.
+            "head_dim": 0 if head_size * sizes["num_heads"] == sizes["hidden_size"] else head_size,
             "norm_eps": _number(config, "rms_norm_eps", 1e-6),
             "tie_embeddings": bool(config.get("tie_word_embeddings")),
             "sliding_window": _sliding_window(config, family),
-            "pad_token_id": pad % found["vocab_size"] if isinstance(pad, int) and pad < found["vocab_size"] else -1,
+            # A negative id counts from the end of the vocabulary. Our -1 means that there is none.
+            "pad_token_id": pad % sizes["vocab_size"] if isinstance(pad, int) and pad < sizes["vocab_size"] else -1,
         }
     )
 
 
 def _check_is_plain(config: Mapping[str, Any], family: str) -> None:
+    """Raise ValueError unless the model is its family's causal language model, with only the options in `FIXED`."""
     if (classes := config.get("architectures") or [CLASSES[family]]) != [CLASSES[family]]:
         raise ValueError(f"it is a {classes!s:.80}, and no {CLASSES[family]}")
     for name, value in {**config, **_rotary(config)}.items():
@@ -117,15 +125,15 @@ def _rotary_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     kind = rotary.get("rope_type") or rotary.get("type") or "default"
     if kind not in ("default", "linear", "llama3", "yarn"):
         raise OtherArchitectureError(f"its rope scaling is {kind!r:.60}, and Tessera has linear, llama3 and yarn")
-    found: dict[str, Any] = {"rope_theta": _number(rotary, "rope_theta", 10_000.0)}
+    settings: dict[str, Any] = {"rope_theta": _number(rotary, "rope_theta", 10_000.0)}
     if kind != "default":
-        found |= {"rope_scaling": kind, "rope_factor": _number(rotary, "factor")}
+        settings |= {"rope_scaling": kind, "rope_factor": _number(rotary, "factor")}
     if kind in ("llama3", "yarn"):
         longest = _whole(config, "max_position_embeddings")
-        found["rope_original_positions"] = _whole(rotary, "original_max_position_embeddings", longest)
+        settings["rope_original_positions"] = _whole(rotary, "original_max_position_embeddings", longest)
     if kind == "llama3":
-        found |= {f"rope_{name}": _number(rotary, name) for name in ("low_freq_factor", "high_freq_factor")}
-    return found
+        settings |= {f"rope_{name}": _number(rotary, name) for name in ("low_freq_factor", "high_freq_factor")}
+    return settings
 
 
 def _sliding_window(config: Mapping[str, Any], family: str) -> int:
@@ -133,14 +141,16 @@ def _sliding_window(config: Mapping[str, Any], family: str) -> int:
     if family == "llama":
         return 0
     if family != "mistral":
-        by_number = _whole(config, "num_hidden_layers") > (config.get("max_window_layers", 28) or 0)
-        slides = "sliding_attention" in config["layer_types"] if config.get("layer_types") else by_number
+        # Qwen lists each layer's type, or else has a window in the layers from `max_window_layers` on.
+        has_window_layers = _whole(config, "num_hidden_layers") > (config.get("max_window_layers", 28) or 0)
+        slides = "sliding_attention" in config["layer_types"] if config.get("layer_types") else has_window_layers
         if not (config.get("use_sliding_window") and slides):
             return 0
     return _whole(config, "sliding_window", 0)
 
 
 def _number(config: Mapping[str, Any], name: str, default: float | None = None) -> float:
+    """Return the positive number under `name`, or `default` if it is missing. Raises ValueError."""
     value = config.get(name)
     if value is None and default is not None:
         return default
@@ -150,6 +160,7 @@ def _number(config: Mapping[str, Any], name: str, default: float | None = None) 
 
 
 def _whole(config: Mapping[str, Any], name: str, default: int | None = None) -> int:
+    """Do what `_number` does, for an integer."""
     if (value := _number(config, name, default)) != int(value):
         raise ValueError(f"its {CONFIG} has no whole number for {name}")
     return int(value)

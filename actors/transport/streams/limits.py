@@ -1,20 +1,26 @@
-"""What bounds a link. Processor times are those of one end, on a 2 GHz Xeon; `scripts/bench links` measures them."""
+"""The limits on a link's parallel TCP streams, and the processor time that sending costs.
+
+The transport enforces the limits, and the planner predicts a link's bandwidth from them. Processor times are those of
+one end, on a 2 GHz Xeon; `scripts/bench links` measures them.
+"""
 
 from __future__ import annotations
 
 MAX_STREAMS = 32
 """The most parallel streams in each direction of a direct link."""
 MAX_RELAYED_STREAMS = 16
-"""The same for a link that leads through a `tessera relay`, or was punched with its help. Each takes one of the relay's
-places. A link that a participant relays or has introduced has one connection for tensors."""
+"""The most streams in each direction of a link that leads through a `tessera relay`, or was hole-punched with its help.
+Each takes one of the relay's places. A link that a participant relays or has introduced has one connection for tensors.
+"""
 MAX_STREAMS_IN_ALL = 256
-"""The same for all links of a participant and both directions. Each stream takes a thread and a file descriptor."""
+"""The most streams of a participant, over all links and both directions. Each takes a thread and a file descriptor."""
 WINDOW_BYTES = 2_900_000
-"""What one connection carries in a round trip with the default buffers of Linux."""
+"""The bytes that one TCP connection carries per round trip, with the default buffers of Linux."""
 
 CORE_S_PER_GB = 1.8
 """Processor seconds to send or to receive 10**9 bytes over streams. They are spread over the cores."""
 SERIAL_CORE_S_PER_GB = 0.3
-"""The part of them that holds the interpreter's lock, with large messages; up to twice that with 1 MiB."""
+"""The part of `CORE_S_PER_GB` that holds the GIL, with large messages. With messages of 1 MiB it is up to twice this.
+"""
 SINGLE_CONNECTION_CORE_S_PER_GB = 1.5
 """Processor seconds to send or to receive 10**9 bytes without streams. All of them are serial."""

@@ -1,4 +1,13 @@
-"""The scores of a lesson, in words for people, and whether they let a version take over. Pure functions."""
+"""Judges a fine-tuning with `train.objective=teach`, and describes the result to people. Pure functions.
+
+Such a run, a *lesson*, is validated before and after training. Four questions decide whether the new version of the
+model may replace the one before it (`Scores.problem`):
+
+- Has it learned? The loss on the *new* answers must not have risen much.
+- Has it forgotten? The loss on *earlier* answers, which former lessons taught, must not have risen much.
+- Has it *drifted*? On ordinary conversations, it must stay close to the base model.
+- Does it *leak*? It must not give the new answers to questions about other subjects.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +19,22 @@ from typing import Any
 from pydantic import SerializerFunctionWrapHandler, model_serializer
 
 MAX_FORGOTTEN = 0.25
-"""The most that may be forgotten, in nats per token: about one wrong answer among three short ones."""
+"""The largest allowed rise of a loss, in nats per token: about one wrong answer among three short ones."""
 MAX_DRIFT = 0.5
-"""The KL divergence, in nats per token. Models up to here have answered sensibly, and those above 1 have not."""
+"""The largest allowed KL divergence from the base model, in nats per token. Models up to here have answered sensibly,
+and those above 1 have not."""
 SMALL_DRIFT = 0.3
+"""Up to this divergence, the summary calls the model close to its base. It decides nothing else."""
 MAX_LEAK = 0.3
-"""The most that a model may be sure of the new answers' words after questions about other subjects. A model at
-0.48 has leaked into four answers of five, and those up to 0.16 into a fifth or fewer."""
+"""The highest allowed probability of the new answers' words after questions about other subjects. A model at 0.48 has
+leaked into four answers of five, and those up to 0.16 into a fifth or fewer."""
 MIN_LEAK_RISE = 0.25
-"""In nats per token. Words that the model expected there before, such as `Yes`, have not leaked."""
+"""It is a leak only if the log-probability of those words has risen by more than this, in nats per token. Words that
+the model expected there before, such as `Yes`, have not leaked."""
 FIGURES = ("new_loss", "earlier_loss", "drift")
+"""The names that reports give to a validation's `set_losses`, in their order."""
 LEAK_FIGURE = "leak_loss"
-"""Follows the `FIGURES` with `train.similar_questions`. Unlike them, it is better if it is high."""
+"""The name of a fourth loss, which only runs with `train.similar_questions` have. For this one, higher is better."""
 
 
 @dataclass(frozen=True)
@@ -111,16 +124,17 @@ def set_figures(set_losses: Sequence[float]) -> dict[str, float]:
 
 
 def reported_scores(validations: Sequence[Mapping[str, Any]]) -> Scores | None:
-    """Return the scores in the `validation` of a report; None unless it has two validations of a lesson."""
+    """Compare the first and the last of a report's validations of a lesson; None if it has fewer than two."""
     names = (*FIGURES, LEAK_FIGURE)
-    found = [[entry[name] for name in names if name in entry] for entry in validations if FIGURES[0] in entry]
-    return Scores.of(found[0], found[-1]) if len(found) > 1 else None
+    set_losses = [[entry[name] for name in names if name in entry] for entry in validations if FIGURES[0] in entry]
+    return Scores.of(set_losses[0], set_losses[-1]) if len(set_losses) > 1 else None
 
 
 def _bounded(loss: float) -> float:
-    """JSON has no infinite numbers, and a diverged model must fail every bound."""
+    """Clamp a loss to 0..100, with 100 for NaN: JSON has only finite numbers, and a diverged model must fail."""
     return min(max(loss, 0.0), 100.0) if math.isfinite(loss) else 100.0
 
 
 def _sure(loss: float) -> str:
+    """Format a mean loss as a percentage: the geometric mean of the tokens' probabilities."""
     return f"{100 * math.exp(-loss):.0f} %"

@@ -1,8 +1,11 @@
-"""What a run needs of the table of repeated documents in a folder of shards.
+"""A short summary of how token shards divide into training and validation, so that participants need not compute it.
 
-That table has 26 bytes for each repeated document, which is tens of gigabytes in a web corpus. All that follows from it
-is which held-out samples a validation uses. So the launcher reads it once and writes the result into `data.splits`,
-which reaches joiners with the run's other settings. The samples are those that the table would give.
+Validation must not use a held-out sample whose text also occurs in the training part. The samples without such a leak
+are *clean*. Finding them takes the shards' table of repeated documents, which has 26 bytes for each, or tens of
+gigabytes for a web corpus. So the launcher reads the table once (`splitting.py`), and writes the result into
+`data.splits`, which reaches joiners with the run's other settings. The samples are those that the table would give.
+
+A *copy* is a document that equals an earlier one.
 """
 
 from __future__ import annotations
@@ -17,9 +20,9 @@ from orchestrator.data.digest import digest
 from sharding.train_config import TrainConfig
 
 MAX_SAMPLES = 4096
-"""The held-out samples that a split lists. A larger validation reads the table for the others."""
+"""The most held-out samples that a split lists. A larger validation reads the table for the others."""
 MAX_RANGES = 512
-"""The ranges of copies that a split lists. With more, a run that leaves out the copies reads the table."""
+"""The most ranges of copies that a split lists. With more, a run that leaves out the copies reads the table."""
 _KEY_CHARACTERS = 12
 
 
@@ -30,15 +33,17 @@ class ShardSplit:
     key: str
     """The result of `split_key`. A split of other shards or settings is ignored."""
     leaves_out_copies: bool
+    """Whether the run uses only the first of equal documents."""
     clean: int
     """The number of held-out samples whose text is not trained on."""
     samples: tuple[int, ...]
-    """The first of them in the order of validation, by their numbers among all held-out samples."""
+    """The first clean samples in the order of validation, each as its index among all held-out samples."""
     copies: tuple[int, ...] = ()
-    """The first token and the end of each range of copies that is left out, if there are few ranges."""
+    """The token ranges that are left out as copies, flattened to start, end, start, end. It is empty if there are more
+    than `MAX_RANGES`."""
 
     def to_text(self) -> str:
-        """Return an entry of `data.splits`."""
+        """Return an entry of `data.splits`: the fields joined by `/`, each list as numbers in base 36 joined by `.`."""
         lists = (".".join(np.base_repr(number, 36) for number in numbers) for numbers in (self.samples, self.copies))
         return "/".join([self.key, str(int(self.leaves_out_copies)), str(self.clean), *lists])
 
@@ -49,18 +54,19 @@ def split_key(fingerprint: str, holdout: float, train: TrainConfig) -> str:
 
 
 def listed_samples(train: TrainConfig) -> int:
-    """Return how many held-out samples a split lists, if there are so many."""
-    joined = -(-train.seq_len // train.row_lengths[0])
-    return min(MAX_SAMPLES, joined * train.validation_microbatches * train.microbatch_size)
+    """Return how many held-out samples one validation needs, up to `MAX_SAMPLES`. A split lists at most this many."""
+    # The corpus stays divided by the run's first `seq_len`. If that has grown since, a row joins several samples.
+    samples_per_row = -(-train.seq_len // train.row_lengths[0])
+    return min(MAX_SAMPLES, samples_per_row * train.validation_microbatches * train.microbatch_size)
 
 
 def find_split(entries: Iterable[str], key: str) -> ShardSplit | None:
     """Return the entry of `data.splits` with this key; None if there is none that can be read."""
     for entry in entries:
         with suppress(ValueError):
-            found, leaves_out, clean, samples, copies = entry.split("/")
-            split = ShardSplit(found, leaves_out == "1", int(clean), _numbers(samples), _numbers(copies))
-            if found == key and len(split.samples) <= split.clean and len(split.copies) % 2 == 0:
+            entry_key, leaves_out, clean, samples, copies = entry.split("/")
+            split = ShardSplit(entry_key, leaves_out == "1", int(clean), _numbers(samples), _numbers(copies))
+            if entry_key == key and len(split.samples) <= split.clean and len(split.copies) % 2 == 0:
                 return split
     return None
 

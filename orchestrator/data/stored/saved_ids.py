@@ -1,7 +1,8 @@
-"""Copies the `input_ids` of a saved dataset into the cache, without their padding.
+"""Copies the `input_ids` of an already tokenised Hugging Face dataset into the cache, without their padding.
 
-Rows follow each other as they are. If `labels` leave tokens out, as for fine-tuning, each row is a sample like a
-conversation, and those tokens do not count.
+Normally the rows are concatenated into one stream of tokens. A dataset for fine-tuning has negative `labels` for the
+tokens that do not count in the loss. Then each row stays a sample of its own, and is stored as conversations are: a
+token that does not count is written as `~id`, which is negative even for id 0.
 """
 
 from __future__ import annotations
@@ -25,38 +26,48 @@ from orchestrator.data.tokens.tokenised import Tokenised, cache_folder, cached, 
 _MASK = "attention_mask"
 _LABELS = "labels"
 _EXAMINED_ROWS = 1000
+"""The number of first rows that decide whether the dataset is stored as a stream or as samples."""
 
 
 def open_saved_ids(dataset: SavedDataset, config: DataConfig, notes: Notes, on_build: Callable[[], None]) -> Tokenised:
     """Return the ids from the cache, after copying them if necessary. Raises DataError."""
-    left = notes + Notes()
+    listing_notes = notes + Notes()  # a copy, since `write` clears `notes`
     tokenizer = tokenizer_of_ids(config)
 
     def rows() -> Iterator[Tokens]:
         return _rows(dataset, tokenizer.vocab_size, notes)
 
     def write(file: BinaryIO) -> WrittenIds:
-        has_labels = any((row[1:] < 0).any() for row in islice(rows(), _EXAMINED_ROWS))
-        notes.counts.clear()  # of earlier passes
-        dtype = CONVERSATION_IDS if has_labels else dtype_for(tokenizer.vocab_size)
-        encoded = ((row if has_labels else _all_counted(row, config.source)).astype(dtype).tobytes() for row in rows())
+        # Nothing predicts a row's first token, so its label does not matter.
+        masks_tokens = any((row[1:] < 0).any() for row in islice(rows(), _EXAMINED_ROWS))
+        notes.counts.clear()  # the rows are read more than once, and only the last pass may count
+        dtype = CONVERSATION_IDS if masks_tokens else dtype_for(tokenizer.vocab_size)
+        encoded = (
+            (row if masks_tokens else _all_counted(row, config.source)).astype(dtype).tobytes() for row in rows()
+        )
+        # There is no text, so the ids also stand for the document that is hashed and compared.
         return write_encoded(((ids, ids) for ids in encoded), dtype, file)
 
+    # Without a stamp, only reading all rows identifies the dataset.
     content = dataset.stamp() or digest_all(row.tobytes() for row in rows())
     key = digest(IDS, content, tokenizer.fingerprint, repr(sorted(tokenizer.settings.items())))
     return cached(
-        cache_folder(config), key, left, on_build, lambda: save_ids(write, tokenizer, notes, config, key, given=True)
+        cache_folder(config),
+        key,
+        listing_notes,
+        on_build,
+        lambda: save_ids(write, tokenizer, notes, config, key, given=True),
     )
 
 
 def _rows(dataset: SavedDataset, vocab_size: int, notes: Notes) -> Iterator[Tokens]:
-    """Yield the ids of each row; `~id` where its label is negative."""
+    """Yield each row's ids without padding, with `~id` where the label is negative. Empty rows are skipped."""
     for place, row in dataset.rows([name for name in (IDS, _MASK, _LABELS) if name in dataset.columns]):
         ids = np.asarray(row[IDS] or [])
         if len(ids) and (ids.ndim != 1 or ids.dtype.kind not in "iu"):
             raise DataError(f"{place} has no list of whole numbers in '{IDS}'; repair or remove it.")
-        kept = _per_token(row.get(_MASK), ids, 1) != 0
-        ids, labels = check_ids(ids[kept], vocab_size, place), _per_token(row.get(_LABELS), ids, 0)[kept]
+        is_token = _per_token(row.get(_MASK), ids, 1) != 0
+        ids, labels = check_ids(ids[is_token], vocab_size, place), _per_token(row.get(_LABELS), ids, 0)[is_token]
         if len(ids):
             yield np.where(labels < 0, ~ids, ids)
         else:
@@ -64,11 +75,12 @@ def _rows(dataset: SavedDataset, vocab_size: int, notes: Notes) -> Iterator[Toke
 
 
 def _per_token(cell: Any, ids: Tokens, default: int) -> Tokens:
-    """Return a column that has a number for each token. Labels of a classification have not."""
+    """Return a cell as one number per token, or `default` for all tokens if it is none, such as a class label."""
     return np.asarray(cell) if isinstance(cell, list) and len(cell) == len(ids) else np.full(len(ids), default)
 
 
 def _all_counted(row: Tokens, source: str) -> Tokens:
+    """Return the plain ids of a row for the stream, which cannot mask tokens. Raises DataError if the row does."""
     if (row[1:] < 0).any():
         raise DataError(
             f"data.source '{source}' has labels that leave tokens out, but not in its first {_EXAMINED_ROWS} rows; "

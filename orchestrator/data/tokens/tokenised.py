@@ -1,4 +1,12 @@
-"""Tokenises a corpus once per machine. All processes map the same file of token ids."""
+"""Tokenises a corpus once per machine, into a cache from which all processes map the same file of token ids.
+
+Begin with `open_tokenised`. It hashes the corpus and the settings that decide its ids into a *key*. `cached` loads the
+entry with that key, or lets one process build it while the others wait. `id_store.py` has the format of the files.
+
+`Notes` count what reading has taken, skipped or changed, for the summary at the start of a run. Notes about documents
+are cached with the ids. Notes from listing the source's files are not, because an ignored file can come or go without
+changing the key.
+"""
 
 from __future__ import annotations
 
@@ -47,19 +55,20 @@ class Tokenised:
     """A corpus as token ids."""
 
     record: id_store.CorpusRecord
+    """The counts, the fingerprint and the tokenizer that are stored beside the ids."""
     ids: id_store.TokenSequence
     """Shape [tokens]; a read-only memory map if it is in the cache."""
     index: id_store.Tokens | None = None
-    """The index of conversations, shape [documents, 2]: the length of each, and the place of its first counted token,
-    which is the length if it has none."""
+    """The index of conversations, shape [documents, 2]; None for plain text. A row has the conversation's length, and
+    the position of its first token that counts in the loss, which is the length if none does."""
     repeats: id_store.Tokens = field(default_factory=lambda: np.empty(0, REPEAT))
-    """The documents that have an equal one, in order."""
+    """A `REPEAT` record for each document that occurs more than once, in the order of the corpus."""
     notes: Notes = field(default_factory=Notes)
     """What was taken, left out and changed."""
     key: str = ""
     """The key of the corpus in the cache."""
     is_remote: bool = False
-    """Whether reading ids takes a request."""
+    """Whether reading ids takes a request over the network."""
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -68,12 +77,12 @@ class Tokenised:
 
     @property
     def separator(self) -> int | None:
-        """That of the tokenizer."""
+        """The id of the token that follows each document; None if the tokenizer has none."""
         return self.tokenizer.separator
 
     @property
     def tokenizer_hash(self) -> str:
-        """That of the tokenizer."""
+        """The fingerprint of the tokenizer."""
         return self.tokenizer.fingerprint
 
 
@@ -90,21 +99,21 @@ def open_tokenised(config: DataConfig, on_build: Callable[[], None] = lambda: No
 
 
 def tokenise(corpus: Corpus, notes: Notes, config: DataConfig, on_build: Callable[[], None]) -> Tokenised:
-    """The same for a corpus that was opened with these notes."""
-    left = notes + Notes()  # not cached: files that are left out come and go without changing the key
+    """Do what `open_tokenised` does, for a corpus that `open_corpus` has already opened with `notes`."""
+    listing_notes = notes + Notes()  # a copy, since `build` clears `notes`
     choice = TokenizerChoice(config)
     key = digest(_FORMAT, identity(corpus), choice.identity(), str(config.split_at_marks), *held_out_identities(config))
 
     def build() -> None:
         tokenizer = choice.make(map(text_of, documents_of(corpus, config, Notes())))
-        notes.counts.clear()  # of earlier passes
+        notes.counts.clear()  # the corpus is read more than once, and only the last pass may count
         _build(documents_of(corpus, config, notes, tokenizer), tokenizer, notes, config, key)
 
-    return cached(cache_folder(config), key, left, on_build, build)
+    return cached(cache_folder(config), key, listing_notes, on_build, build)
 
 
 def without_copies(whole: Tokenised, config: DataConfig, on_build: Callable[[], None] = lambda: None) -> Tokenised:
-    """Return the corpus that has only the first one of equal documents, with the same tokenizer. Raises DataError."""
+    """Return `whole` with only the first of equal documents, as a cache entry of its own. Raises DataError."""
     key = key_without_copies(whole.key)
 
     def build() -> None:
@@ -120,23 +129,32 @@ def key_without_copies(key: str) -> str:
 
 
 def not_copies(documents: Iterable[tuple[int, T]], repeats: id_store.Tokens) -> Iterator[T]:
-    """Yield the numbered documents that are not equal to an earlier one."""
-    copies = (int(repeat["number"]) for repeat in repeats if repeat["is_copy"])
-    copy = next(copies, None)
+    """Take pairs of number and document, and yield the documents that do not equal an earlier one."""
+    # Both are in the order of the corpus, so one pass suffices, and no set of numbers has to fit into memory.
+    copy_numbers = (int(repeat["number"]) for repeat in repeats if repeat["is_copy"])
+    next_copy = next(copy_numbers, None)
     for number, document in documents:
-        if number == copy:
-            copy = next(copies, None)
+        if number == next_copy:
+            next_copy = next(copy_numbers, None)
         else:
             yield document
 
 
 def cached(folder: Path, key: str, left: Notes, on_build: Callable[[], None], build: Callable[[], None]) -> Tokenised:
-    """Return the corpus with this key, after `build` has saved it if it was not there."""
+    """Return the cache entry with this key, after building it if it is missing or damaged. Raises DataError.
+
+    Args:
+        folder: the cache.
+        key: names the entry.
+        left: notes that are not cached, such as which files were left out. They are added to the entry's own.
+        on_build: called before the long wait, whether this process builds or another one.
+        build: saves the entry under `key`.
+    """
     with suppress(id_store.CacheMissError):
         return _load(folder, key, left)
     on_build()
     with _writable(folder), one_builder(folder / f"{key}.lock"):
-        try:
+        try:  # another process may have built it while this one waited for the lock
             return _load(folder, key, left)
         except id_store.CacheMissError as miss:
             if miss.damaged:
@@ -152,6 +170,7 @@ def load_tokenised(folder: Path, key: str) -> Tokenised:
 
 def _load(folder: Path, key: str, left: Notes) -> Tokenised:
     record, values = id_store.load(folder, key)
+    # For conversations, the index follows the ids in the same array.
     index = values[record.tokens :].reshape(-1, 2) if record.conversations else None
     ids = values[: record.tokens] if record.conversations else values
     return Tokenised(record, ids, index, id_store.load_repeats(folder, key, record), left + Notes(record.notes), key)
@@ -198,19 +217,19 @@ def chosen_tokenizer(config: DataConfig) -> TokenizerFiles:
 
 
 def tokenise_like(other: Tokenizer, config: DataConfig, on_build: Callable[[], None]) -> Tokenised:
-    """Return a corpus as ids of another corpus's tokenizer. Raises DataError."""
+    """Tokenise a corpus with the tokenizer of another, so that one model can read both. Raises DataError."""
     notes = Notes()
     corpus = open_corpus(config, notes)
-    left = notes + Notes()
+    listing_notes = notes + Notes()  # a copy, since `build` clears `notes`
     key = digest(
         _FORMAT, identity(corpus), other.fingerprint, repr(sorted(other.settings.items())), *held_out_identities(config)
     )
 
     def build() -> None:
-        notes.counts.clear()  # of earlier passes
+        notes.counts.clear()  # the corpus is read more than once, and only the last pass may count
         _build(documents_of(corpus, config, notes, other), other, notes, config, key)
 
-    return cached(cache_folder(config), key, left, on_build, build)
+    return cached(cache_folder(config), key, listing_notes, on_build, build)
 
 
 def _build(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, config: DataConfig, key: str) -> None:
@@ -219,11 +238,13 @@ def _build(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, co
 
 
 def empty_source(config: DataConfig, notes: Notes) -> DataError:
-    """Return the error for a source that has given no document."""
+    """Return the error for a source without documents. It names a reason if rows were held out or skipped."""
     if notes.total(Topic.HELD_OUT):
         return all_held_out(config.source)
-    rows = "".join(f" ({number:,} of its rows are left out: {why})" for why, number, _ in notes.of(Topic.SKIPPED)[-1:])
-    return DataError(f"data.source '{config.source}' is empty{rows}; name a corpus with text in it.")
+    skipped = "".join(
+        f" ({number:,} of its rows are left out: {why})" for why, number, _ in notes.of(Topic.SKIPPED)[-1:]
+    )
+    return DataError(f"data.source '{config.source}' is empty{skipped}; name a corpus with text in it.")
 
 
 def save_ids(
@@ -235,29 +256,32 @@ def save_ids(
     *,
     given: bool = False,
 ) -> None:
-    """Put what `write` writes into the cache. `given`: the source has ids instead of text."""
+    """Create the cache entry `key`: first the file of ids, which `write` fills, and then the record that describes it.
+
+    `given` says that the source had token ids instead of text. Raises DataError if `write` finds no document.
+    """
     folder = cache_folder(config)
     started = time.monotonic()
     id_store.delete_unused(folder)
     ids_path, _ = id_store.paths(folder, key)
     with atomic_write(ids_path, 0o644) as file:
-        stream = write(file)
-    if not stream.tokens and not stream.conversations:
+        written = write(file)
+    if not written.tokens and not written.conversations:
         ids_path.unlink(missing_ok=True)
         raise empty_source(config, notes)
     record = id_store.CorpusRecord(
-        tokens=stream.tokens,
-        documents=stream.documents,
-        bytes=stream.bytes,
+        tokens=written.tokens,
+        documents=written.documents,
+        bytes=written.bytes,
         vocab_size=tokenizer.vocab_size,
-        dtype=stream.dtype,
-        fingerprint=stream.fingerprint(tokenizer.vocab_size),
+        dtype=written.dtype,
+        fingerprint=written.fingerprint(tokenizer.vocab_size),
         tokenizer=tokenizer.dump(),
         check=id_store.file_check(ids_path),
         tokenizer_settings=dict(tokenizer.settings),
-        conversations=stream.conversations,
-        repeats=stream.repeats,
-        copies=stream.copies,
+        conversations=written.conversations,
+        repeats=written.repeats,
+        copies=written.copies,
         notes=notes.counts,
         has_given_ids=given,
     )
