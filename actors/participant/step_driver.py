@@ -108,9 +108,9 @@ class StepDriver:
         faults = self._faults
         leads = protocol.is_leader
         self._broken = True  # unless the next line returns
-        following = protocol.handle(self._clock.monotonic(), event)
+        new_effects = protocol.handle(self._clock.monotonic(), event)
         self._broken = False
-        for effect in following:
+        for effect in new_effects:
             for actual in (effect,) if faults is None else self._with_faults(faults, effect, leads=leads):
                 self._executor.execute(actual)
         if protocol.started:

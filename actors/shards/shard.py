@@ -1,4 +1,7 @@
-"""One local device of a participant: carries out operations on its stage engine."""
+"""One device of a participant: runs passes and operations on its `StageEngine`.
+
+Begin with `Shard`. The `Protocol` classes list what it needs of an engine, so that simulations can pass simpler ones.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ HASH_AT_ONCE = 1 << 21
 
 
 class AccumulatingEngine(Protocol):
-    """What is needed here of a `ShardEngine`."""
+    """The part of a `ShardEngine` that `KeptGradients` needs."""
 
     @property
     def counted(self) -> Collection[tuple[int, int]]:
@@ -90,12 +93,12 @@ class KeptGradients:
         return self._newest[1]
 
     def before_counting(self, key: tuple[int, int]) -> None:
-        """A microbatch is about to be counted, unless it is a repeat."""
+        """Call this before a microbatch is added to the gradient. A repeat changes nothing, so it needs no copy."""
         if self._newest is not None and key not in self._engine.counted:
             self.detach()
 
     def detach(self) -> None:
-        """The accumulated gradient is about to change."""
+        """Copy the newest kept gradient to the host, because the accumulated gradient is about to change."""
         newest = self._newest
         self._newest = None
         if newest is not None and newest[1].number not in self._copies:
@@ -129,7 +132,7 @@ class EngineLoss(Protocol):
 
     @property
     def gradient(self) -> Arrays | None:
-        """Of the stage's input; None where that is token ids."""
+        """The gradient of the stage's input; None if that input is token ids."""
 
 
 class ShardEngine(Protocol):
@@ -182,14 +185,14 @@ class ShardEngine(Protocol):
 
 
 class CalibratingEngine(Protocol):
-    """What a shard also needs of it in a run that calibrates its codec."""
+    """What a shard also needs of its engine in a run that calibrates its codec."""
 
     def export_calibration(self, out: Array | None = None) -> Array:
         """Return this rank's part of the sums that take the place of the flat gradient; a copy."""
 
 
 class PairEngine(Protocol):
-    """What a shard also needs of it in a preference tuning."""
+    """What a shard also needs of its engine for preference tuning."""
 
     @property
     def tally(self) -> PairTally:
@@ -209,7 +212,7 @@ class PairEngine(Protocol):
 
 
 class RoundEngine(Protocol):
-    """What a shard also needs of it in a run with local steps."""
+    """What a shard also needs of its engine in a run with local steps, as in DiLoCo."""
 
     def inner_step(self, step: int) -> float | None:
         """Update this replica's weights with what it has counted since the last inner step."""
@@ -237,11 +240,15 @@ def _saves_from_one_card(spec: ParticipantSpec, engine: ShardEngine) -> bool:
 
 
 class Shard:
-    """Operations come one at a time and in order, but for `finish`, which other threads call.
+    """Turns the step protocol's jobs and operations into calls of one device's engine.
+
+    `compute` runs a pass, and `execute` any other operation. They are called one at a time and in order. Slow writes
+    and hashes are only begun by `execute`. Other threads then wait for them in `finish`, while training goes on. So
+    whatever they still have to read is copied before the engine changes it, which the methods named `detach` do.
 
     Args:
         spec: the participant.
-        rank: of this device among the participant's.
+        rank: the number of this device among the participant's devices.
         engine: computes the stage.
     """
 
@@ -264,7 +271,7 @@ class Shard:
         self._hashes_at_once = trained_parameters(spec.model, spec.stage) < HASH_AT_ONCE
         self._hasher = ThreadPoolExecutor(1, "hash")
         self._hashes: dict[int, Future[str]] = {}
-        """The newest one, by the number of its request."""
+        """The newest hash of the parameters, which may still be running, by the number of its request."""
         # A `StageEngine` has parts for checks and calibration. The simpler engines of simulations do both themselves.
         self._twin = cast("TwinEngine", getattr(engine, "checks", engine))
         self._calibration = cast("CalibratingEngine", getattr(engine, "calibration", engine))
@@ -287,7 +294,7 @@ class Shard:
 
     @property
     def received(self) -> tuple[float, float]:
-        """Size and turn of what the last job has got; see `Computed`."""
+        """`Computed.size` and `Computed.turn` of the last job's input; -1 each in a run that does not check work."""
         return (self._twin.received_size, self._twin.received_turn) if self._checks else (-1.0, -1.0)
 
     def take_attention_logit(self) -> float:
@@ -304,17 +311,18 @@ class Shard:
         with self._lock, self._guard.during_pass(is_on=job.tests_values):
             self.not_finite = None
             try:
-                found, loss = self._run(job, tensors)
+                outputs, loss = self._run(job, tensors)
             except InputNotFiniteError:
                 self.not_finite = NotFinite.INPUT
-                found = ()
+                outputs = ()
                 loss = 0.0
-            self._guard.test_result(lambda: math.isfinite(loss) and are_finite(found) and not self._has_bad_step)
+            self._guard.test_result(lambda: math.isfinite(loss) and are_finite(outputs) and not self._has_bad_step)
             if self._guard.has_bad_result:
                 self.not_finite = NotFinite.RESULT
-        return (() if self.not_finite or self._rank % self._spec.local.tensor_parallel else found), loss
+        return (() if self.not_finite or self._rank % self._spec.local.tensor_parallel else outputs), loss
 
     def _run(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
+        """Compute a job under the lock, with the tests of its input and any injected fault around it."""
         # An engine with a guard tests what it decodes. Scores, and the messages of simpler engines, are not encoded.
         if not hasattr(self._engine, "guard") or self._spec.codec_steps.scores(job.step):
             self._guard.test_input(lambda: are_finite(tensors))
@@ -323,12 +331,12 @@ class Shard:
         cheating = self._cheater.during_pass(has_stepped=self._has_stepped) if self._cheater else nullcontext()
         glitching = self._glitch.during_pass() if self._glitch else nullcontext()
         with cheating, glitching, self._weights_for(job):
-            found, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
+            outputs, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
         if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
             self._engine.finish_weight_gradients((job.step, job.index))
         if job.kind in (JobKind.LOSS, JobKind.EVALUATE) and self._glitch and self._glitch.strikes():
             loss = math.nan
-        return found, loss
+        return outputs, loss
 
     def _weights_for(self, job: Job) -> AbstractContextManager[None]:
         """Let a validation compute with the optimizer's evaluation weights, if it has such."""
@@ -365,6 +373,7 @@ class Shard:
         return gradient, loss
 
     def _compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
+        """Call the engine's pass for a job; return the tensors to send on, and the loss."""
         engine = self._engine
         key = (job.step, job.index)
         options = {} if job.counts else {"count": False}  # an engine written for a release lacks the argument
@@ -379,6 +388,7 @@ class Shard:
         scale = loss_scale(train, job.purpose, labels, counted)
         if job.kind is JobKind.EVALUATE:
             return (), engine.evaluate(x, labels, job.index) * scale
+        # This rank's share of the step's rows, so that the sum over all ranks and microbatches is the mean gradient.
         weight = len(labels) / train.microbatch_size / train.num_microbatches
         result = engine.loss(key, x, labels, weight * scale, **options)
         return result.gradient or (), result.loss * scale
@@ -409,8 +419,11 @@ class Shard:
                     if operation.drops_rest:
                         cast("RoundEngine", engine).drop_activations(step)
                 case effects.ExportGradient(step, number):
-                    size = self._steering.at(step).train.num_microbatches if self._is_local(step) else 0
-                    counted = frozenset((of - step) * size + index for of, index in engine.counted)
+                    # With local steps, the protocol numbers microbatches through the whole round.
+                    per_step = self._steering.at(step).train.num_microbatches if self._is_local(step) else 0
+                    counted = frozenset(
+                        (counted_step - step) * per_step + index for counted_step, index in engine.counted
+                    )
                     values = self._export(operation, out)
                     exported = self._take_exported()
                     if isinstance(values, KeptGradient):
@@ -445,6 +458,7 @@ class Shard:
         return None
 
     def _export(self, operation: effects.ExportGradient, out: Array | None) -> Array | KeptGradient:
+        """Export what the replicas average in this step: a gradient, calibration sums, scores or a weight change."""
         engine = self._engine
         calibrates = self._spec.codec_steps.calibrates(operation.step)
         export: Callable[..., Array] | None = None
@@ -461,7 +475,10 @@ class Shard:
         return (export or engine.export_gradient)(out)
 
     def _take_exported(self) -> ExportedPart | None:
-        """Simpler engines have none, and a cheat changes only the host's copy."""
+        """Return the device's copy of the last export, if the engine has one.
+
+        With an injected cheat it is not used, because the cheat changes only the host's copy.
+        """
         exported: ExportedPart | None = getattr(self._engine, "take_exported", lambda: None)()
         return exported if self._cheater is None else None
 
@@ -518,7 +535,7 @@ class Shard:
             self._own.forget_copies()
 
     def _detach_moments(self) -> None:
-        """Do the same before the inner optimizer's state changes."""
+        """Copy the moments that are not written yet, because the inner optimizer's state is about to change."""
         self._saver.detach_moments()
         if self._own is not None:
             self._own.forget_copies()
@@ -529,8 +546,8 @@ class Shard:
             self._finish_own_part(operation)
             return None
         match operation:
-            case effects.HashParameters(number) if (found := self._hashes.get(number)) is not None:
-                return events.ParametersHashed(number, found.result())
+            case effects.HashParameters(number) if (hashing := self._hashes.get(number)) is not None:
+                return events.ParametersHashed(number, hashing.result())
             case effects.ExportState(commit):
                 try:
                     return self._states.provide(operation)
@@ -620,7 +637,7 @@ class Shard:
     def _begin_part(self, operation: effects.SavePart) -> None:
         part = operation.part
         parts = operation.parts
-        several = self._spec.local.world_size > 1
+        has_several_ranks = self._spec.local.world_size > 1
         averages = self._spec.saves_averages(operation.commit, ends_early=operation.ends_early)
         if self._rank == 0 or self._own is not None:
             writer = self._spec.writer_name(parts)
@@ -631,9 +648,9 @@ class Shard:
                 part,
                 parts,
                 writer,
-                copy=several,
+                copy=has_several_ranks,
                 averages=averages,
                 moments=operation.moments,
             )
-        elif several:
+        elif has_several_ranks:
             self._saver.contribute(part, parts, averages=averages, moments=operation.moments)

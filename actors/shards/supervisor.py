@@ -48,19 +48,19 @@ BUILD_DELAYS_S = (0.0, 0.0, 1.0, 5.0, 30.0)
 """The delay before each attempt to build shards since the last update; the last one for all further attempts. Longer
 ones save a machine on which every attempt fails; shorter ones bring a participant back sooner."""
 MAX_ERRORS = 3
-"""Errors of shards without an update in between, after which the run fails: more are not an accident."""
+"""The most errors of shards without an update in between. More are no accident, so the run then fails."""
 MAX_SAVING = 2
-"""Snapshots that are being written; further ones are skipped. More take memory, each as much as the stage's state; with
-fewer, one is skipped when the disk is slow for a moment."""
+"""The most snapshots that are written at a time; further ones are skipped. More take memory, each as much as the
+stage's state; with fewer, one is skipped when the disk is slow for a moment."""
 MAX_ERROR_LENGTH = 1000
-"""Characters of an error's message that the other participants get. The log has all of it."""
+"""The most characters of an error's message that the other participants get. The log has all of it."""
 GIVE_WAY_S = 2.0
 """Work of low priority waits this long for shards that train, and then takes its turn. With more, it stands still on a
 stage that is always busy; with less, it costs the training more time."""
 
 MakeShards = Callable[[ParticipantSpec, Callable[[str], None], int], ShardGroup]
 TOKENS_AGAIN_S = 2.0
-"""The time between two looks for tokens that other members are still sending."""
+"""The time between two attempts to open a corpus that other members are still sending."""
 
 
 def describe_failure(spec: ParticipantSpec, error: BaseException) -> str:
@@ -114,7 +114,8 @@ class ShardSupervisor:
         self._add_event = add_event
         self._profiler = profiler or StepProfiler(spec)
         self._number = 0
-        """The number of the next group."""
+        """The number of the next group of shards, so `_number - 1` is the current one. Each task carries its group's
+        number, so that the late end of a replaced group cannot end its successor."""
         self._group: ShardGroup | None = None
         self._is_building = False
         self._source: TokenSource | None = None
@@ -134,12 +135,12 @@ class ShardSupervisor:
         """Snapshots that the present group is writing."""
         self._finalizing: set[effects.FinalizeStage] = set()
         self._storing: set[effects.SaveSnapshot] = set()
-        """Those whose rounds this process is writing."""
+        """The snapshots whose rounds this process is writing."""
         # Jobs of the training that the shards have, and whether there is none.
         self._jobs = 0
         self._idle = asyncio.Event()
         self._recomputes = False
-        """A pass has run out of memory, so shards get activation checkpointing."""
+        """Whether a pass has run out of memory, so that new shards get activation checkpointing."""
         self._may_keep_sums = spec.local.data_parallel > 1 and spec.trains
         """Whether data parallel ranks may use their spare memory. They may not once a shard has run out of it."""
 
@@ -186,14 +187,14 @@ class ShardSupervisor:
             tokens = cast("SteerableOpener", spec.tokens).steered(tokens, self._steering)
         first = spec.checkpoint.first_commit
         self._samples = None if tokens is None else StepSamples(tokens, train, spec.codec_steps, first)
-        before = self._reader
-        if before is not None:
-            before.close()
+        old_reader = self._reader
+        if old_reader is not None:
+            old_reader.close()
         if getattr(tokens, "may_wait", False) or (tokens is not None and self._steering):
             in_flight = train.max_in_flight or spec.layout.stages
             kept = 4 * (train.num_microbatches + train.validation_microbatches + in_flight)
             self._reader = TokenReader(self._tensors, self._tell, kept)
-        if before is not None and before.is_failing and self._data_ok:
+        if old_reader is not None and old_reader.is_failing and self._data_ok:
             self._tell(events.TokensReadable())
 
     @property
@@ -269,12 +270,14 @@ class ShardSupervisor:
             return
         name = self._spec.name
         is_bf16 = devices[0].compute_type == "bf16"
-        could_be_faster = not is_bf16 and self._spec.local.dtype == "model" and all(one.has_bf16 for one in devices)
+        could_be_faster = (
+            not is_bf16 and self._spec.local.dtype == "model" and all(device.has_bf16 for device in devices)
+        )
         advice = "local.dtype=auto would use its tensor cores" if could_be_faster else ""
         self._add_event(DevicesChosen(name, self._describe(devices), advice))
-        old = next((one for one in devices if one.capability and not one.has_bf16), None)
-        if is_bf16 and old is not None:
-            self._add_event(Bf16Emulated(name, old.name))
+        without_bf16 = next((device for device in devices if device.capability and not device.has_bf16), None)
+        if is_bf16 and without_bf16 is not None:
+            self._add_event(Bf16Emulated(name, without_bf16.name))
 
     async def _prepare(self, *, required: bool) -> Prepared | None:
         """Get the weights of a pretrained model, which may take hours; None if another stage is served by then."""
@@ -364,14 +367,14 @@ class ShardSupervisor:
                     devices = self._describe(self._built.devices)
                     self._add_event(DevicesChosen(self._spec.name, devices, result.notice))
                 self._profiler.computed(job, result)
-                lines = self._profiler.line_seconds()
+                link_seconds = self._profiler.line_seconds()
                 self._tell(
                     events.Computed(
                         job,
                         result.tensors,
                         result.loss,
                         result.seconds,
-                        *lines,
+                        *link_seconds,
                         size=result.size,
                         turn=result.turn,
                         tally=result.tally,
@@ -400,7 +403,7 @@ class ShardSupervisor:
         return self._spawn(self._finish_call(group, call, group.call(call), done), self._number - 1)
 
     def call_when_idle(self, call: ShardCall, done: Callable[[list[Any]], None]) -> None:
-        """Do the same at the lowest priority: the work gives way to the training's jobs for up to `GIVE_WAY_S`."""
+        """Like `call`, but at the lowest priority: the work waits for the training's jobs for up to `GIVE_WAY_S`."""
         group = self._ready_group
 
         async def run() -> None:
@@ -458,8 +461,8 @@ class ShardSupervisor:
 
         async def finish() -> None:
             update = isinstance(operation, effects.InnerStep | effects.ExportGradient | effects.ApplyUpdate)
-            beside = isinstance(operation, effects.HashParameters)
-            with contextlib.nullcontext() if beside else self._profiler.working(update=update):
+            runs_in_background = isinstance(operation, effects.HashParameters)
+            with contextlib.nullcontext() if runs_in_background else self._profiler.working(update=update):
                 answer = await running
             if isinstance(answer, StateWritten):
                 answer = await asyncio.to_thread(_exported, answer)
@@ -585,6 +588,7 @@ class ShardSupervisor:
         return task
 
     def _finished(self, task: asyncio.Task[None], number: int) -> None:
+        """Handle the error of a task, if it has one: build new shards, or fail if that cannot help."""
         self._tasks.discard(task)
         if task.cancelled() or (error := task.exception()) is None:
             return
@@ -595,6 +599,7 @@ class ShardSupervisor:
         if number != self._number - 1:  # of a group that is closed already
             return
         text = describe_failure(self._spec, error)
+        # A lack of memory has two remedies. Each is tried once, and does not count towards `MAX_ERRORS`.
         if self._may_keep_sums and self._built is not None and _is_caused_by(error, DeviceMemoryError):
             self._may_keep_sums = False
             remedy = "new shards are being built, which exchange gradients for every microbatch"
@@ -615,7 +620,7 @@ class ShardSupervisor:
 
 def _is_caused_by(error: BaseException, kind: type[Exception]) -> bool:
     """Whether that is the error of the only shard, or of one of several."""
-    return any(isinstance(innermost_cause(one), kind) for one in (error, error.__cause__) if one)
+    return any(isinstance(innermost_cause(candidate), kind) for candidate in (error, error.__cause__) if candidate)
 
 
 def _exported(written: StateWritten) -> events.StateExported | events.StateNotExported:

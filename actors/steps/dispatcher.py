@@ -54,10 +54,11 @@ ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
 )
 """Parts of which the first sees each hook before the second, and why. All others see it in any order."""
 ADMITTING = {"slot_begun", "parameters_ready", "parameters_hashed"}
-"""Hooks after which messages that were kept are tried again."""
+"""The hooks after which the messages in the `ReorderBuffer` are tried again."""
 FOUNDERS_ONLY = (CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess, ChangeSettings)
+"""The messages that are ignored if they come from a contributor of an open run."""
 MAX_OWN_MESSAGES = 100_000
-"""Messages to itself within one event: more are a fault of this program."""
+"""The most messages that a participant may send to itself within one event. More are a bug."""
 
 Arrange = Callable[[list[Part]], None]
 """Puts parts into another order."""
@@ -65,10 +66,10 @@ Arrange = Callable[[list[Part]], None]
 
 @dataclass
 class _Share:
-    """Messages of one peer."""
+    """The messages that are kept of one peer. Limits apply to each peer, so that none can push out another's."""
 
     kept: deque[tuple[int, object, Payload]] = field(default_factory=deque)
-    """Each with its place in the order of all peers' messages."""
+    """Each message with its position in the order of arrival over all peers, and its payload."""
     nbytes: int = 0
 
 
@@ -131,13 +132,13 @@ def with_helpers(parts: Sequence[Part]) -> list[Part]:
 
 def in_order(parts: Sequence[Part]) -> list[Part]:
     """Return the parts in their order, each moved behind those that `ORDER` puts before it."""
-    left = list(parts)
+    unplaced = list(parts)
     ordered = list[Part]()
-    while left:
-        waiting = {after for before, after, _ in ORDER if any(type(part) is before for part in left)}
-        following = next(part for part in left if type(part) not in waiting)
-        left.remove(following)
-        ordered.append(following)
+    while unplaced:
+        waiting = {after for before, after, _ in ORDER if any(type(part) is before for part in unplaced)}
+        next_part = next(part for part in unplaced if type(part) not in waiting)
+        unplaced.remove(next_part)
+        ordered.append(next_part)
     return ordered
 
 
@@ -235,17 +236,17 @@ class Dispatcher:
     # Peers and time
 
     def _peer_up(self, peer: str, name: str, ticket: str, *, presumed: bool) -> None:
-        known = self._context.peers
+        peers = self._context.peers
         if name:
-            known.names[peer] = name
+            peers.names[peer] = name
         if ticket:
-            known.tickets[peer] = ticket
-        if peer in known.reachable and (presumed or peer not in known.presumed):
+            peers.tickets[peer] = ticket
+        if peer in peers.reachable and (presumed or peer not in peers.presumed):
             return
-        (known.presumed.add if presumed else known.presumed.discard)(peer)
-        known.reachable.add(peer)
-        known.gone.pop(peer, None)
-        if known.presumed and not presumed:
+        (peers.presumed.add if presumed else peers.presumed.discard)(peer)
+        peers.reachable.add(peer)
+        peers.gone.pop(peer, None)
+        if peers.presumed and not presumed:
             self._context.mesh.link_formed(peer)
         if not self._context.finished:
             self._everyone.peer_up(peer)
@@ -329,11 +330,12 @@ class Dispatcher:
         return not wrong
 
     def _admits_work(self, peer: str, message: StepMessage, payload: Payload) -> bool:
+        """Whether a step's work is handled now. Early work is kept for later, and stale work is ignored."""
         context = self._context
-        ahead = message.step_id - context.step_id
-        if ahead < 0 or context.finished:
+        steps_ahead = message.step_id - context.step_id
+        if steps_ahead < 0 or context.finished:
             context.ignore(f"{type(message).__name__.lower()} of an earlier step")
-        elif ahead > 0 or self._may_be_steered(message) or (message.needs_parameters and not context.ready):
+        elif steps_ahead > 0 or self._may_be_steered(message) or (message.needs_parameters and not context.ready):
             self._reorder_buffer.keep(peer, message, payload)
         elif context.view.member(peer) is None:
             context.ignore("work from a participant without a vote")
@@ -349,7 +351,7 @@ class Dispatcher:
         return message.route.plan[0] > context.paxos.slot and not context.plan.routes
 
     def _other_slot(self, peer: str, message: SlotMessage) -> None:
-        """A message about a slot that is decided, or about a later one."""
+        """Handle a message about another slot: help a sender that is behind, or keep the message and catch up."""
         context = self._context
         if message.slot < context.paxos.slot:
             if not message.is_answer:

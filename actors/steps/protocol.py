@@ -124,8 +124,11 @@ class StepProtocol:
         self._context = context = _begin(setup, me, members, vote, process, proofs, now)
         context.is_owners = is_owners
         self._seen: object = None
+        """What `_acceptor_state_to_save` has last examined, so that it can return early if nothing has changed."""
         self._kept_vote: object = None
+        """The acceptor state that was last saved."""
         self._kept_view: object = None
+        """What identified the view when it was saved."""
 
         extensions = extensions_of(context)
         kinds = RoundKinds(context, [kind for extension in extensions for kind in extension.round_kinds])
@@ -314,6 +317,7 @@ class StepProtocol:
         if context.failed:  # nothing that followed on the failure matters
             del effects[next((n for n, effect in enumerate(effects, 1) if isinstance(effect, Failed)), None) :]
             context.timeouts.clear()
+        # A vote has to be on the disk before the message with it leaves.
         effects[:0] = self._acceptor_state_to_save()
         self._dispatcher.thin_messages.thin(effects)
         return context.mesh.wrap(effects)
@@ -335,11 +339,11 @@ class StepProtocol:
         if not paxos.is_voter:
             saved = (context.saved.snapshots, context.saved.newest_checkpoint, context.timeline)
             view = (paxos.view.committee, paxos.view.member(context.me.peer_id), saved)
-        given = paxos.unsaved_state
+        current = paxos.unsaved_state
         new_view = self._kept_view != view
-        if given is None or not (paxos.unsaved or (given != self._kept_vote and (new_view or paxos.has_promised))):
+        if current is None or not (paxos.unsaved or (current != self._kept_vote and (new_view or paxos.has_promised))):
             return []
-        self._kept_vote = given
+        self._kept_vote = current
         self._kept_view = view
         paxos.unsaved = False
         state = paxos.acceptor_state(self._context.process.restart_count)

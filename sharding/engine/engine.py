@@ -100,8 +100,8 @@ from sharding.zero.spare_buffers import free_spare_buffers
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
 OFFLOAD_THREADS = 4
-"""The threads that update offloaded weights while a GPU waits, unless `local.threads` are more. They use up the
-memory's bus."""
+"""The threads that update offloaded weights while a GPU waits, unless `local.threads` are more. This many saturate the
+memory bandwidth."""
 
 
 @accepts_aliases(
@@ -169,6 +169,7 @@ class StageEngine:
         self.spec = spec
         self.steering = Steering.of(spec, spec.codec_steps)
         """The settings of each step. Whoever drives the engine replaces it when the run is steered."""
+        # 1. Choose the device, and form the process groups of the local ranks.
         local = spec.local.for_device()
         self.device = choose_device(local.device)
         self._exact_device = self.device if accelerator(self.device).updates_exactly else "cpu"
@@ -187,16 +188,20 @@ class StageEngine:
             spec.rank, local.data_parallel, self._tensor_weights(), sequence_parallel=local.sequence_parallel
         )
         compute_type = self.computes_on.compute_type
+        # 2. Build this rank's slice of the stage. A dormant holder only applies the averages of others, so it needs
+        # neither ZeRO nor offload.
         is_dormant = spec.is_holder and self.device == "cpu" and holds_lean(spec, compute_type)
         if is_dormant:
             local = replace(local, zero_stage=0, offload="none")
-        computed = replace(spec.model, dtype=compute_type)
-        values = InitialValues(spec.model, spec.seed)
+        computed_model = replace(spec.model, dtype=compute_type)
+        initial_values = InitialValues(spec.model, spec.seed)
         offloaded = local.zero_stage == 3 and local.offload != "none" and self.device != "cpu"
-        stage = build_stage(computed, spec.stage, spec.seed, self.device, ranks.tensor, values, offloaded=offloaded)
+        stage = build_stage(
+            computed_model, spec.stage, spec.seed, self.device, ranks.tensor, initial_values, offloaded=offloaded
+        )
         self.frozen_layers = frozen_layers(stage)
         """The layers whose weights are no parameters. Generation shares these weights."""
-        frozen_hash = values.frozen_hash()
+        frozen_hash = initial_values.frozen_hash()
         wait_for_ranks(stage_parameters(spec.model, spec.stage))
         stage.activation_checkpointing = local.recomputes
         if stage.head is not None:
@@ -204,13 +209,16 @@ class StageEngine:
         if compiles_blocks:
             stage.compile_blocks()
         slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
-        self._shapes = {name: one.shape for name, one in slices.items()}
-        self._shapes |= {name: one.weight_slice.shape for name, one in self.frozen_layers.items()}
-        self._parameters: dict[str, Any] = {name: one for name, one in stage.named_parameters() if one.requires_grad}
+        self._shapes = {name: slice_.shape for name, slice_ in slices.items()}
+        self._shapes |= {name: layer.weight_slice.shape for name, layer in self.frozen_layers.items()}
+        self._parameters: dict[str, Any] = {
+            name: param for name, param in stage.named_parameters() if param.requires_grad
+        }
         """The parameters that are trained. Frozen ones have no gradient, no optimizer state and no place in the
         state."""
         self._slices = {name: slices[name] for name in self._parameters}
         self._trained_count = trained_parameters(spec.model, spec.stage)
+        # 3. Give the parameters and the optimizer to DeepSpeed, and set up what updates and names their state.
         optimizer = build_optimizer(self._parameters.items(), spec.optimizer)
         groups = groups_by_name(self._parameters, optimizer)
         with warnings.catch_warnings():
@@ -229,7 +237,7 @@ class StageEngine:
         release = disk.release if disk else lambda: None
         self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)
         self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device, spec.averaging)
-        shapes = {name: one.shape for name, one in self._slices.items()}
+        shapes = {name: slice_.shape for name, slice_ in self._slices.items()}
         self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self._exact_device)
         # Replicas differ between averages anyway. A run that has to equal its reference computes in fp32.
         if spec.averaging.has_local_steps and compute_type == "bf16" and self._exact_device != "cpu":
@@ -246,7 +254,7 @@ class StageEngine:
             custom=self._custom,
         )
         if compute_type != spec.model.dtype:
-            self._named.load_parameters(values)
+            self._named.load_parameters(initial_values)
             wait_for_ranks(stage_parameters(spec.model, spec.stage))
         self._ranks = ranks
         # The build has left gigabytes in torch's cache, in pieces that fit few later tensors. NCCL cannot use them.
@@ -254,6 +262,7 @@ class StageEngine:
         zero_group = getattr(self._optimizer, "dp_process_group", None)
         process_groups = (None, ranks.tensor.processes, ranks.same_slices, zero_group)
         connect_groups(process_groups, self.device)
+        # 4. Set up the sums of the gradients, in the way that the remaining memory allows.
         sums, slower_way = choose_and_explain_sums(
             self._as_computed(), spec.stage, self.device, spec.in_flight, spec.needed_memory, spec.memory_share
         )
@@ -276,15 +285,16 @@ class StageEngine:
         self._weights = WeightGradients(
             stage, self._accumulator.add, at_once=at_once, compiled=compiles_blocks, add_product=in_place
         )
-        self._others = {name: one for name, one in self._parameters.items() if name not in self._weights}
+        self._others = {name: param for name, param in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
+        # 5. Set up the forward and backward passes.
         plan = PairPlan(spec.train, spec.codec_steps, spec.first_step, spec.first_sample)
         preference = PreferenceLoss(plan) if spec.train.has_pairs and spec.stage.head else None
         rate = spec.model.lora_dropout
         dropout = AdapterDropout(stage, rate, spec.seed, self.device) if rate else None
         rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.data_parallel)[ranks.data_rank]
         self._work = StepWork()
-        adapts = local.activation_checkpointing == "auto" and accelerator(self.device).has_streams
+        adapts_checkpointing = local.activation_checkpointing == "auto" and accelerator(self.device).has_streams
         self._passes = StagePasses(
             stage,
             spec.stage,
@@ -296,12 +306,13 @@ class StageEngine:
             preference,
             rows.start,
             local.world_size,
-            self._card_room() if adapts else None,
+            self._card_room() if adapts_checkpointing else None,
         )
         self.guard = self._passes.guard
         """Tests the inputs and results of passes, while its caller turns it on."""
         self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=compiles_blocks)
         """Has the largest attention logit of this rank's heads and rows, after a pass that was measured."""
+        # 6. Set up what replicas exchange and compare: averages, the state of local steps, checks and hashes.
         local_steps = spec.averaging.has_local_steps
         averages = local_steps or spec.averaging.bits < 16 or self._codecs.slices
         self._averages_on = averaging_device(self.device) if averages else "cpu"
@@ -322,7 +333,7 @@ class StageEngine:
         self.shared_state = self._common.shared if self._common else None
         """Has the weights and the outer momentum of `named_state`, if other processes can read them."""
         self._kept: Tensor | None = None
-        """See `keep_gradient`."""
+        """The gradient that `keep_gradient` has left on the device for `apply`."""
         self.calibration = CalibrationStep(self._passes, ranks)
         self.pairs = StagePairs(self._passes, preference, plan, self._work, ranks)
         self.checks = StageChecks(
@@ -395,19 +406,22 @@ class StageEngine:
         self._between_passes()
         coding = self.spec.codec_steps.coding(key[0], -1 if keep else key[1])
         keep = keep and not self.spec.codec_steps.scores(key[0])
-        given = self._passes.receive(x, labels_BT, coding, PassId(*key, trains=keep))
+        stage_input = self._passes.receive(x, labels_BT, coding, PassId(*key, trains=keep))
         if keep:
-            given = self._probed(given, key)
+            stage_input = self._probed(stage_input, key)
+        # Beyond `kept_microbatches`, no autograd graph is kept, and `backward` runs the forward pass again.
         has_room = self._work.with_graphs < (self.spec.local.kept_microbatches or math.inf)
         if keep and has_room:
-            given = self._passes.with_room(given)
-        y_BTD = self._passes.output(given, keep=keep and has_room)
+            stage_input = self._passes.with_room(stage_input)
+        y_BTD = self._passes.output(stage_input, keep=keep and has_room)
         with self.stopwatch.during(Activity.CODEC):
             leaving_BTD = self._passes.leaving(y_BTD, False)
-            sent = self._codecs.after.using(coding).forward.encode(leaving_BTD, given.known)
+            sent = self._codecs.after.using(coding).forward.encode(leaving_BTD, stage_input.known)
             self._passes.tested(leaving_BTD)  # last, or the device would idle while the host starts the codec
         if keep:
-            microbatch = Microbatch(given.x, y_BTD, given.known, given.message, sent, given.context, given.id)
+            microbatch = Microbatch(
+                stage_input.x, y_BTD, stage_input.known, stage_input.message, sent, stage_input.context, stage_input.id
+            )
             self._work.in_flight[key] = self._passes.put_aside(microbatch)
         return sent
 
@@ -431,19 +445,19 @@ class StageEngine:
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float, *, count: bool = True) -> LossResult:
         """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
         self._between_passes()
-        given = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]), PassId(*key))
+        stage_input = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]), PassId(*key))
         with self.stopwatch.during(Activity.FORWARD):
-            loss = self._passes.loss(self._passes.with_room(self._probed(given, key)), labels_BT)
-        microbatch = Microbatch(given.x, loss, given.known, given.message)
+            loss = self._passes.loss(self._passes.with_room(self._probed(stage_input, key)), labels_BT)
+        microbatch = Microbatch(stage_input.x, loss, stage_input.known, stage_input.message)
         gradient = self._differentiate(key, microbatch, torch.full_like(loss, weight), count=count)
         return LossResult(float(loss.detach()), gradient)
 
     def evaluate(self, x: Array | Arrays, labels_BT: Array, index: int = 0) -> float:
         """Return the mean loss over this rank's tokens of validation microbatch `index`, on the last stage."""
         coding = self.spec.codec_steps.coding(0, validation=index)
-        given = self._passes.receive(x, labels_BT, coding)
+        stage_input = self._passes.receive(x, labels_BT, coding)
         with torch.no_grad():
-            return float(self._passes.loss(given, labels_BT))
+            return float(self._passes.loss(stage_input, labels_BT))
 
     def _probed(self, given: StageInput, key: Key) -> StageInput:
         """Return the input of a training pass, with the probe if a measurement is due."""
@@ -453,7 +467,11 @@ class StageEngine:
     def _differentiate(
         self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays = (), *, count: bool = True
     ) -> Arrays | None:
-        """Return the encoded gradient of the input. `g`: that of the output, which came as `gradient`."""
+        """Run the backward pass, add the parameters' gradients if `count`, and return the input's gradient, encoded.
+
+        `g` is the gradient of the output, and `gradient` the encoded message in which it came.
+        """
+        # A microbatch that is repeated after a failure still owes its input's gradient, but must not be added twice.
         count &= key not in self._work.counted
         if self.spec.codec_steps.calibrates(key[0]):
             returned = self.calibration.backward(microbatch, g, gradient, count=count)
@@ -473,8 +491,8 @@ class StageEngine:
                 sent = self._codecs.before.encode_gradient(g_BTD, microbatch.received, microbatch.known)
                 self._passes.tested(g_BTD)
         if count:
-            for name, one in zip(self._others, gradients[len(inputs) :], strict=True):
-                self._accumulator.add(name, one)
+            for name, param_gradient in zip(self._others, gradients[len(inputs) :], strict=True):
+                self._accumulator.add(name, param_gradient)
             before = Messages(microbatch.received, sent)
             after = Messages(microbatch.sent, gradient)
             if collects_sums(self.spec.averaging, key[0]):
@@ -510,7 +528,7 @@ class StageEngine:
         return to_host(flat, out)
 
     def take_exported(self) -> ExportedPart | None:
-        """Return what spares the host from reading the values that were just exported; None if nothing does."""
+        """Hand over the device's copy of the last export, so that the host need not read those values; else None."""
         exported = self._exported
         self._exported = None
         return exported
@@ -614,15 +632,16 @@ class StageEngine:
         If the norm is not finite, no rank changes anything, and the gradient stays until `discard`.
         """
         spec = self.spec
-        fresh = len(self._work.counted) - self._work.stepped
+        new_microbatches = len(self._work.counted) - self._work.stepped
         assert self._common is not None
-        if not fresh:
+        if not new_microbatches:
             return None
         self._weights.finish()
         with self.stopwatch.during(Activity.OPTIMIZER):
             self._work.drop_graphs()
             flat = self._accumulator.export()
-            scale = self.steering.at(step).train.num_microbatches / fresh
+            # Each microbatch was weighted for a whole step's batch. Rescale to the mean over those of this replica.
+            scale = self.steering.at(step).train.num_microbatches / new_microbatches
             norm = self._accumulator.norm(flat) * scale
             if not math.isfinite(norm):
                 return norm
@@ -630,7 +649,7 @@ class StageEngine:
             self._named.set_step_count(spec.codec_steps.updates_before(step))
             self._update(flat, scale * stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.stage.stages), step)
             self._accumulator.clear(self._parameters)  # the sums of the codecs are those of the whole round
-        self._work.stepped += fresh
+        self._work.stepped += new_microbatches
         return norm
 
     def drop_activations(self, step: int) -> None:
@@ -686,7 +705,7 @@ class StageEngine:
     def state_inventory(self, *, moments: bool = False) -> tuple[StateSlice, ...]:
         """Return the slices that `named_state` yields, in its order, without values."""
         trained = self._named.inventory() if self._common is None else self._common.inventory(moments=moments)
-        return (*trained, *self._codecs.inventory(), *(one for one, _ in self.pairs.export()))
+        return (*trained, *self._codecs.inventory(), *(state_slice for state_slice, _ in self.pairs.export()))
 
     def named_state(
         self, names: Collection[str] | None = None, *, moments: bool = False
@@ -697,7 +716,7 @@ class StageEngine:
         """
         yield from self._named.export(names) if self._common is None else self._common.export(names, moments=moments)
         yield from (
-            one for one in (*self._codecs.export(), *self.pairs.export()) if names is None or one[0].name in names
+            entry for entry in (*self._codecs.export(), *self.pairs.export()) if names is None or entry[0].name in names
         )
 
     def load_named_state(self, tensors: Iterable[tuple[SliceAddress, Tensor]] | None, *, moments: bool = False) -> None:
@@ -725,7 +744,7 @@ class StageEngine:
 
     @property
     def evaluation(self) -> EvaluationWeights | None:
-        """Has the weights to validate, to save and to answer with, if the optimizer trains with others."""
+        """The weights to validate, save and serve with, if the optimizer trains with other ones; else None."""
         if self._custom is None or self._common is not None or not traits(self.spec.optimizer).has_modes:
             return None
         return EvaluationWeights(CheckpointState(self), self._named, self._custom)
@@ -734,7 +753,7 @@ class StageEngine:
 
     @property
     def ranks(self) -> LocalRanks:
-        """This process among the local devices."""
+        """This process's rank and groups among the local devices."""
         return self._ranks
 
     def peak_flops(self) -> float:

@@ -66,11 +66,11 @@ class PaxosAcceptor(Part):
         """Leaders whose proposals were refused in this slot, and why."""
 
     def decided(self, change: DecisionChange) -> None:
-        """Other leaders propose for the next slot."""
+        """Forget the proposals that were seen for the decided slot."""
         self._context.proposals.clear()
 
     def slot_begun(self) -> None:
-        """Other proposals follow."""
+        """Forget the refusals of the last slot."""
         self._refused.clear()
         self._check.slot_begun()
 
@@ -80,6 +80,7 @@ class PaxosAcceptor(Part):
         context = self._context
         paxos = self._context.paxos
         needs_mandate = paxos.needs_mandate(message.ballot)
+        # A member without a vote takes no part in the election. It follows whoever shows a quorum's signed promises.
         if needs_mandate and not paxos.is_voter:
             if message.mandate is None or not context.proofs.is_mandate(
                 context.view, message.slot, message.ballot, message.mandate
@@ -203,6 +204,7 @@ _PROPOSAL_RULES: tuple[Callable[[StepContext, Decision], str], ...] = (
 
 
 CARRIED = ("averages", "holders", "clip_factor", "resumed_from", "codec_learns")
+"""The fields of the last commit that a change of view must repeat, because replicas that are behind need them."""
 
 
 class ProposalCheck:
@@ -247,7 +249,7 @@ class ProposalCheck:
         return self._members_error(decision) or self._assignments_error(decision) or self._carried_error(decision)
 
     def _form_error(self, decision: Decision) -> str:
-        """What every voter can see, whatever it has missed."""
+        """Return what is wrong with a proposal's form. Any voter can check that, whatever messages it has missed."""
         context = self._context
         known = self._context.decision
         view = self._context.view
@@ -258,7 +260,7 @@ class ProposalCheck:
             return "it cannot be a decision of this run"
         if wrong := voters_error(context, decision):
             return wrong
-        if any(decision.assignments.get(one.peer_id, ())[-1:] != (one.stage,) for one in decision.members):
+        if any(decision.assignments.get(member.peer_id, ())[-1:] != (member.stage,) for member in decision.members):
             return "a member would serve a stage that it is not assigned to"  # and get all its averages
         if decision.finished and min(known.step, decision.step) < context.last_step:
             return "it ends the run before its last step"
@@ -269,15 +271,15 @@ class ProposalCheck:
         return "" if decision.step == known.step else "it skips a step"
 
     def _forgets(self, decision: Decision) -> str:
-        """A run's first decision has all that this founder knows of earlier runs."""
+        """Refuse a run's first decision if it omits layers that this founder knows were held in earlier runs."""
         own = self._context.setup.held_before
-        told = decision.held_before
-        if self._context.view.number > 0 or Holdings(told, own).entries == told:
+        proposed = decision.held_before
+        if self._context.view.number > 0 or Holdings(proposed, own).entries == proposed:
             return ""
         return "it forgets what was held before the resume"
 
     def _rollback_error(self, leader: str, decision: Decision) -> str:
-        """No voter knows alone that a stage is lost. So more leaders than may lie have to say so."""
+        """Check a rollback. No voter alone knows that a stage is lost, so more leaders than may lie must propose it."""
         known = self._context.decision
         if (decision.assignments, decision.tickets, decision.record) != (known.assignments, known.tickets, None):
             return "it changes assignments or commits a step with a rollback"
@@ -290,6 +292,7 @@ class ProposalCheck:
         return f"only {len(leaders)} of {self._context.view.tolerated + 1} leaders have proposed to return to a commit"
 
     def _commit_error(self, decision: Decision, record: CommitRecord) -> str:
+        """Check that a commit follows on the last step, keeps the members, and has an average for every stage."""
         context = self._context
         known = self._context.decision
         same = (decision.members, decision.assignments, decision.spares, decision.tickets) == (
@@ -313,6 +316,7 @@ class ProposalCheck:
         if stages != decision.averages.keys():
             return "no participant holds the average of some stage"
         norm = record.grad_norm if record.grad_norm is not None else -1.0
+        # `not norm >= 0` also refuses NaN.
         if not norm >= 0 or decision.clip_factor != step_clip_factor(context, norm):
             return "its clip factor does not follow from the norm"
         return ""
@@ -323,8 +327,8 @@ class ProposalCheck:
         waiting = self._admission_queue
         if any(getattr(decision, name) != getattr(known, name) for name in CARRIED) or decision.receipts:
             return "it changes the last commit"
-        asked = {peer for peer, one in waiting.stage_requests.items() if one.spare}
-        asked |= {peer for peer, one in waiting.joiners.items() if one.report.spare}
+        asked = {peer for peer, request in waiting.stage_requests.items() if request.spare}
+        asked |= {peer for peer, join in waiting.joiners.items() if join.report.spare}
         if known.view_number == 0 and self._context.setup.layout.has_holders:  # each founder knows only its own role
             me = self._context.me.peer_id
             asked |= {peer for peer in known.view.peers if peer != me or self._context.process.spare}
@@ -333,6 +337,7 @@ class ProposalCheck:
         return "" if set(decision.spares) - set(known.spares) <= asked else "a participant has not asked to be a spare"
 
     def _members_error(self, decision: Decision) -> str:
+        """Check that each new member has asked for its vote, and that nobody loses one without a reason."""
         context = self._context
         after = {member.peer_id: member for member in decision.members}
         if context.view.number == 0:
@@ -358,6 +363,7 @@ class ProposalCheck:
         return ""
 
     def _assignments_error(self, decision: Decision) -> str:
+        """Check that at most one member moves to another stage, and that each newcomer has asked and has its ticket."""
         context = self._context
         known = self._context.decision
         waiting = self._admission_queue
@@ -393,6 +399,7 @@ class ProposalCheck:
         return asked and may_hold(self._context, voter.peer_id, voter.stage)
 
     def _may_go(self, member: Voter, decision: Decision) -> bool:
+        """Whether a member may lose its seat: it is barred, unreachable, leaving, restarted, or changing stage."""
         context = self._context
         waiting = self._admission_queue
         peer = member.peer_id

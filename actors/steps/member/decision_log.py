@@ -1,5 +1,8 @@
-"""Taking decisions: a participant that learns of one continues from it, with the next step, an earlier commit or
-another view.
+"""How a participant learns of decisions, checks their proofs, and continues from them.
+
+A decision leads to the next step, to an earlier commit, or to another *view*, which is the list of members. Its proof
+is the signatures of a quorum of the view that made it. So a participant that was away has to follow the changes of view
+in order. If they do not fit into one message, it asks for them in *pages*.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class DecisionLog(Part):
             self._context.everyone.slot_begun()
 
     def peer_up(self, peer: str) -> None:
-        """It may know decisions that this participant has missed."""
+        """Ask a peer that has become reachable for the decisions that this participant has missed."""
         context = self._context
         context.greet(peer, DecisionRequest(context.decision.slot, has_store(context, context.me.peer_id)))
 
@@ -118,17 +121,17 @@ class DecisionLog(Part):
         known = self._context.decision
         view = self._context.view
         decision = message.decision
-        earlier = (len(decision.rollbacks), decision.step) < (len(known.rollbacks), known.step)
+        goes_backward = (len(decision.rollbacks), decision.step) < (len(known.rollbacks), known.step)
         decision.follow(known)
         is_checked = decision.view is known.view and decision.roster is known.roster and known.slot > 0
-        if not (is_checked or decision.is_plausible(context.setup.stages)) or earlier:
+        if not (is_checked or decision.is_plausible(context.setup.stages)) or goes_backward:
             context.ignore("an impossible decision")
             return
         if context.finished or not context.paxos.on_decided(decision):
             return
         if decision.changes != known.changes:
             context.setup = context.setup.steered(decision.changes)
-        gone, come = decision.follow_view(known)
+        gone, joined = decision.follow_view(known)
         before = self._check.proven_before(view, message)
         for missed in before:
             if 0 <= known.slot < missed.decision.slot:
@@ -138,7 +141,7 @@ class DecisionLog(Part):
         context.out.append(DecisionTaken(message.proven))
         if decision.record is not None:
             self._committed(decision, decision.record)
-        self._note_change(known, decision, gone, come)
+        self._note_change(known, decision, gone, joined)
         self._note_tolerance()
         if decision.finished:
             self._finish()
@@ -171,18 +174,19 @@ class DecisionLog(Part):
         context.out.append(Finished())
 
     def _committed(self, decision: Decision, record: CommitRecord) -> None:
+        """Learn the step's duration and the members' speeds from a commit's record, and report the commit."""
         context = self._context
         context.times.decided_at = context.now
         step_s = record.seconds / max(1, record.commit - record.step)
         context.times.step_s = min(step_s, 2 * context.times.step_s or step_s)  # a round's time includes its pauses
         by_name = {member.name: member.peer_id for member in decision.members} if decision.has_details else {}
-        context.speeds.learn({by_name[name]: v for name, v in record.throughput.items() if name in by_name})
+        context.speeds.learn({by_name[name]: speed for name, speed in record.throughput.items() if name in by_name})
         profiles = record.profiles.items()
-        rates = {by_name[name]: one.up_bytes_per_s for name, one in profiles if name in by_name}
+        rates = {by_name[name]: profile.up_bytes_per_s for name, profile in profiles if name in by_name}
         idle = {peer for name, peer in by_name.items() if peer in decision.contributors and not record.work.get(name)}
         context.speeds.learn_uplinks(rates, idle)
         if record.flows:
-            rates = {by_name[name]: one.down_bytes_per_s for name, one in profiles if name in by_name}
+            rates = {by_name[name]: profile.down_bytes_per_s for name, profile in profiles if name in by_name}
             context.speeds.learn_downlinks({peer: rate for peer, rate in rates.items() if peer not in idle})
         self._report(decision)
 
@@ -198,10 +202,10 @@ class DecisionLog(Part):
         is_own = own is not None and own.slot == decision.slot and context.me.peer_id in decision.holders
         if own is not None and is_own and not decision.has_details:
             record = with_own_part(record, context.me, own)
-        context.out += [Committed(one, decision.omitted_details) for one in record.single_steps()]
+        context.out += [Committed(step_record, decision.omitted_details) for step_record in record.single_steps()]
 
     def _as_kept(self, proven: ProvenDecision) -> ProvenDecision:
-        """Members that have missed a decision of a large run get no details."""
+        """Return a decision as it is kept for members that have missed it: in a large run, without its details."""
         is_large = len(proven.decision.members) > self._context.setup.few
         return ProvenDecision(proven.decision.as_kept(), proven.proof) if is_large else proven
 
@@ -213,9 +217,9 @@ class DecisionLog(Part):
             context.times.changed_step = decision.step
             context.times.changed_at = context.now
         if decision.view_number != known.view_number and known.view_number > 0:
-            left = tuple(one.name for one in gone)
-            joined = tuple(one.name for one in new)
-            stages = tuple(one.stage for one in new)
+            left = tuple(member.name for member in gone)
+            joined = tuple(member.name for member in new)
+            stages = tuple(member.stage for member in new)
             context.notify(ViewChanged(decision.view_number, len(decision.members), left, joined, stages))
 
     def _note_tolerance(self) -> None:
@@ -267,6 +271,7 @@ class DecisionCheck:
         context = self._context
         view = self._context.view
         proofs = self._context.proofs
+        # A process without any view knows no voters whose signatures it could check.
         if view.number < 0:
             if self._may_be_of_another_run(peer, message):
                 return False
@@ -312,16 +317,16 @@ class DecisionCheck:
         context = self._context
         if not context.setup.members_return:
             return False
-        shown = [one for one in (*(message.earlier or ()), message.proven) if one.proof.votes]
-        views = {one.decision.view_number: one.decision.view for one in shown}
-        for first in (one.decision for one in shown if one.decision.slot == 1):
-            founders = (Voter(one.peer_id, 0, one.name, one.stage) for one in first.members)
+        shown = [proven for proven in (*(message.earlier or ()), message.proven) if proven.proof.votes]
+        views = {proven.decision.view_number: proven.decision.view for proven in shown}
+        for first in (proven.decision for proven in shown if proven.decision.slot == 1):
+            founders = (Voter(member.peer_id, 0, member.name, member.stage) for member in first.members)
             views.setdefault(0, CommittedView(0, tuple(sorted(founders))))
-        checkable = [one for one in shown if one.proof.view_number in views]
+        checkable = [proven for proven in shown if proven.proof.view_number in views]
         if not checkable and message.earlier is None:
             context.send(peer, DecisionRequest(context.decision.slot))
             return True
-        if not checkable or any(context.proofs.proves(views[one.proof.view_number], one) for one in checkable):
+        if not checkable or any(context.proofs.proves(views[proven.proof.view_number], proven) for proven in checkable):
             return False
         context.ignore("a decision of another run of the club")
         return True
@@ -333,7 +338,7 @@ class DecisionCheck:
     def _leaves_out(self, message: Decided) -> bool:
         """Whether a message skips decisions that its sender may have: it answers no request, or an earlier one."""
         known = self._context.decision.slot
-        shown = {one.decision.slot for one in message.earlier or ()}
+        shown = {proven.decision.slot for proven in message.earlier or ()}
         skips = any(slot not in shown for slot in range(known + 1, message.decision.slot))
         return skips and (message.earlier is None or any(slot <= known for slot in shown))
 
@@ -342,8 +347,8 @@ class DecisionCheck:
         context = self._context
         proofs = self._context.proofs
         wanted = self._context.setup.trusted_decision
-        shown = [one.decision for one in (*(message.earlier or ()), message.proven)]
-        trusted = next((one for one in shown if one.reference == wanted), None)
+        shown = [proven.decision for proven in (*(message.earlier or ()), message.proven)]
+        trusted = next((decision for decision in shown if decision.reference == wanted), None)
         if trusted is not None and (
             trusted is message.decision
             or proofs.proves(proofs.follow(trusted.view, message.earlier or ()), message.proven)
@@ -377,7 +382,9 @@ class DecisionCheck:
         self._heard[holder] = message
         # A later decision confirms only the voters of an earlier one, and not what else that says.
         others = [
-            one for name, one in self._heard.items() if name != holder and one.decision.slot <= message.decision.slot
+            answer
+            for name, answer in self._heard.items()
+            if name != holder and answer.decision.slot <= message.decision.slot
         ]
         nothing_at_stake = context.setup.stages == 1 and not context.setup.liars
         if nothing_at_stake or any(self._confirms(other, message) for other in others):
@@ -399,10 +406,10 @@ class DecisionCheck:
         """Return the earlier decisions in a message that follow from a known view, or from the ticket."""
         proofs = self._context.proofs
         wanted = self._context.setup.trusted_decision
-        before = [one for one in message.earlier or () if one.decision.slot < message.decision.slot]
+        before = [proven for proven in message.earlier or () if proven.decision.slot < message.decision.slot]
         if view.number >= 0:
             return list(proofs.missed(view, before))
-        trusted = next((one for one in before if one.decision.reference == wanted), None)
+        trusted = next((proven for proven in before if proven.decision.reference == wanted), None)
         return [] if trusted is None else [trusted, *proofs.missed(trusted.decision.view, before)]
 
     def most_say(self) -> Decided | None:
@@ -411,10 +418,14 @@ class DecisionCheck:
             agreed = self._unproven
             self._unproven = None
             return agreed
-        heard = sorted(self._heard.values(), key=lambda one: one.decision.slot) if self._context.view.number < 0 else []
-        for one in reversed(heard):
-            before = [other for other in heard if other.decision.slot <= one.decision.slot]
-            if 2 * sum(self._confirms(other, one) for other in before) > len(heard):
+        heard = (
+            sorted(self._heard.values(), key=lambda answer: answer.decision.slot)
+            if self._context.view.number < 0
+            else []
+        )
+        for answer in reversed(heard):
+            before = [other for other in heard if other.decision.slot <= answer.decision.slot]
+            if 2 * sum(self._confirms(other, answer) for other in before) > len(heard):
                 self._heard.clear()
-                return one
+                return answer
         return None

@@ -1,4 +1,4 @@
-"""Leading a slot: learn what members hold, plan until every stage has counted every microbatch, average, decide.
+"""The leader's side of a step: learn what members hold, plan the microbatches, have them averaged, propose a commit.
 
     gather ──a quorum promised, the others answered or are late──> work ──all counted──> average ──all ready──> vote
        │                                                            │  ^                   │  │                  ^
@@ -6,6 +6,13 @@
        └── something was accepted before: propose it again ─────────┴── a view change is due ─┴──────────────────┘
 
 After any loss the way back is the same: plan again from what members report.
+
+A *slot* is one instance of Paxos, and decides one thing: a commit, a change of the members (the *view*), or a rollback.
+A *ballot* is one attempt to lead a slot. A replica has *counted* a microbatch once it has added its gradient. An
+*order* is the leader's newest `Plan` or `StartAveraging`.
+
+Two additions to Paxos appear here. If voters may lie, a quorum has to *endorse* a proposal before anybody accepts it.
+If only a committee votes, the other members follow a new leader once it shows a *mandate*: a quorum's signed promises.
 """
 
 from __future__ import annotations
@@ -51,6 +58,7 @@ TIMERS = (
     "changes",
     "deadline",
 )
+"""The timers of the leader and its phases. `Leader.stop` cancels all of them."""
 
 
 class Leader(Part):
@@ -81,9 +89,11 @@ class Leader(Part):
         self._restarted = context.process.restart_count > 0
         """Whether an earlier process may have led the slot already: then a higher ballot is needed."""
         self._may_assume = not self._restarted
-        """Whether its slots begin without work. An earlier process may have planned the first that this one leads."""
+        """Whether it may assume that nobody has worked in a new slot. After a restart it may not, until it has planned
+        once: the earlier process may already have sent a plan."""
         self._carried: LedSlot | None = None
-        """What it knew in the slot before, if that has only changed members or assignments."""
+        """What it knew in the previous slot, if that only changed members or assignments, so that the work is still
+        valid."""
         self.stepped_down_at = -math.inf
         """When it gave up leading, so that another one has the time to begin."""
 
@@ -105,14 +115,19 @@ class Leader(Part):
     # Beginning and ending
 
     def decided(self, change: DecisionChange) -> None:
-        """The slot is over, also for a participant that leaves and begins no other one."""
+        """Stop leading the decided slot, and keep the members' reports if the next slot can continue from them.
+
+        This is not left to `slot_begun`, because a participant that leaves begins no other slot.
+        """
         reports = self._slot.member_reports
         before = change.before
         after = change.decision
-        is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
-        continues = not change.ends_work
-        knows = is_own and self._slot.has_worked and not reports.resetting
-        self._carried = self._slot if self.kinds.current.carries_reports and continues and knows else None
+        is_own_proposal = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
+        work_continues = not change.ends_work
+        reports_are_valid = is_own_proposal and self._slot.has_worked and not reports.resetting
+        self._carried = (
+            self._slot if self.kinds.current.carries_reports and work_continues and reports_are_valid else None
+        )
         self.stop()
 
     def slot_begun(self) -> None:
@@ -121,6 +136,7 @@ class Leader(Part):
         restarted = self._restarted
         self._restarted = False
         if paxos.is_voter and paxos.leader.peer_id == self._context.me.peer_id:
+            # Ballots go round the members, so a whole turn later the ballot is this member's again, and unused.
             self.begin_slot(paxos.promised + len(paxos.view.members) if restarted else 0)
         else:
             self.begin_slot(None)
@@ -136,18 +152,20 @@ class Leader(Part):
         self.stop()
         carried = self._carried
         self._carried = None
-        asked = {peer: join.report for peer, join in self.admission_queue.joiners.items()}
+        joiner_reports = {peer: join.report for peer, join in self.admission_queue.joiners.items()}
         self.admission_queue.begin_slot()
         if ballot is None or not context.paxos.is_voter:
             return
         prepare = context.paxos.start_prepare(ballot)
         self._schedule_heartbeat()
+        # Paxos phase 1 is skipped in two cases. Right after a commit, the decision says who has the parameters.
         if ballot == 0 and context.decision.details is not None and self._may_assume:
             self._slot.member_reports.assume()
             self._continue(LeaderPhase.WORK)
             return
+        # After its own change of view, this leader still knows what the members hold.
         if ballot == 0 and carried is not None:
-            self._slot.member_reports.carry_over(carried.member_reports, asked)
+            self._slot.member_reports.carry_over(carried.member_reports, joiner_reports)
             self._slot.planner.take_over(losses=carried.planner.round.losses)
             self._slot.exclude_unreachable()
             self._continue(LeaderPhase.WORK)
@@ -158,7 +176,7 @@ class Leader(Part):
         self._slot.broadcast.send_order(prepare)
 
     def stop(self) -> None:
-        """Do not lead."""
+        """Stop leading: cancel the timers, and forget the slot's state."""
         for timer in TIMERS:
             self._context.timeouts.cancel((timer,))
         self._slot = self.kinds.current.slot(self.admission_queue)
@@ -188,15 +206,15 @@ class Leader(Part):
     # Events
 
     def checkpoints_changed(self) -> None:
-        """The run's end, or a rollback, may wait for a checkpoint."""
+        """Check again what is due, because the run's end or a rollback may have been waiting for a checkpoint."""
         self.consider()
 
     def consider(self) -> None:
-        """Something outside of the slot's messages has changed: look again at what is due."""
+        """Let the present phase check what is due, after a change that did not come as one of the slot's messages."""
         self._continue(self._phase.consider())
 
     def consider_soon(self) -> None:
-        """The same, for changes of which there may be many."""
+        """Call this instead of `consider` for frequent changes. A large mesh then checks once for a burst of them."""
         self._continue(self._phase.consider_soon())
 
     def advance(self, event: Callable[[Phase], LeaderPhase]) -> None:
@@ -225,7 +243,7 @@ class Leader(Part):
         return context.proofs.is_promise(context.view, promise.slot, promise.ballot, sender, promise.signature)
 
     def _is_endorsed(self, accepted: Proposal | None) -> bool:
-        """Whether a voter can have accepted this proposal."""
+        """Whether an honest voter can have accepted this proposal. If voters may lie, a quorum must endorse it."""
         view = self._context.view
         endorsement = accepted.endorsement if accepted is not None else None
         if accepted is None or not view.tolerated:
@@ -311,7 +329,7 @@ class Leader(Part):
         self._continue(self._phase.ready_to_commit(sender, message))
 
     def claim_refused(self, peer: str, message: object, wrong: str) -> None:
-        """The step continues without a participant that reports nonsense: its report would be awaited for long."""
+        """Continue the step without a member whose `ReadyToCommit` was refused, instead of waiting for a valid one."""
         if isinstance(message, ReadyToCommit):
             self._continue(self._phase.not_ready(peer, message, wrong))
 
@@ -326,7 +344,7 @@ class Leader(Part):
         self.peers_changed()
 
     def peer_lost(self, peer: str) -> None:
-        """Its work has to be done by others."""
+        """A peer cannot be reached, so others have to do its work."""
         if self._context.setup.members_return:  # its next process has other wishes, and may have another folder
             self.admission_queue.leaving.pop(peer, None)
             self.admission_queue.forget(peer)
@@ -334,7 +352,7 @@ class Leader(Part):
         self.peers_changed()
 
     def peer_forgotten(self, peer: str) -> None:
-        """It asks again if it returns."""
+        """Drop the peer's requests to join or for a stage. It asks again if it returns."""
         self.admission_queue.forget(peer)
 
     def peers_changed(self) -> None:
@@ -389,7 +407,7 @@ class Leader(Part):
 
 
 WAIT_HEARTBEATS = 2
-"""After this many heartbeats a quorum is enough; before, every reachable member is awaited."""
+"""The heartbeats for which a candidate waits for every reachable member. After that, a quorum is enough."""
 YIELD_HEARTBEATS = 6
 """A candidate without a quorum for so long is ready to follow any other member, also the leader before it.
 
@@ -409,6 +427,7 @@ class GatherPhase(Phase):
         self._yields_at = self._context.now + YIELD_HEARTBEATS * self._context.setup.heartbeat_s
 
     def _without_report(self) -> set[str]:
+        """Return the members whose reports are still worth waiting for."""
         context = self._context
         silent = (context.peers.reachable & context.view.peers) - self._slot.member_reports.reports.keys()
         return {peer for peer in silent if context.trust.is_heard(peer) and not self._is_silent_leader(peer)}
@@ -450,7 +469,7 @@ class GatherPhase(Phase):
         return self._gathered(late=False)
 
     def report(self, sender: str, report: MemberReport) -> LeaderPhase:
-        """Keep it until the work begins."""
+        """Keep a member's report until the work begins."""
         self._slot.member_reports.reports[sender] = report
         self._awaited.discard(sender)
         return self.name
@@ -480,15 +499,17 @@ class GatherPhase(Phase):
         return len(proposer.promises) if proposer is not None else 0
 
     def _gathered(self, *, late: bool) -> LeaderPhase:
-        """Work, or vote again on what may have been decided; `late`: members that have not answered are not awaited."""
+        """Return the next phase if enough members have answered, and else this one. With `late`, a quorum is enough."""
         context = self._context
         reports = self._slot.member_reports
         view = context.view
         if self._promises < view.quorum or (self._awaited and not late):
             return self.name
-        if view.number == 0 and len(self._slot.broadcast.answered) < len(view.members):  # it names all generations
+        # The run's first decision names the generation of each member's process, so all have to answer.
+        if view.number == 0 and len(self._slot.broadcast.answered) < len(view.members):
             return self.name
         context.timeouts.cancel(("gather",))
+        # A proposal that a voter has accepted may already be decided, so Paxos allows no other one.
         accepted = context.paxos.highest_accepted()
         if accepted is not None:
             context.notify(ProposalAdopted(context.me.name, accepted.slot))

@@ -1,4 +1,4 @@
-"""Following the leader's orders: its plans, and its calls to average."""
+"""A member's side of a step: follows the leader's orders to compute and to average, and answers `ReadyToCommit`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,11 @@ Order = Plan | StartAveraging | Heartbeat
 
 
 class PlanFollower(Part):
-    """Each order replaces those before it. A member that missed one asks for it when the next heartbeat names it.
+    """Passes the leader's orders to the parts of this member that carry them out.
+
+    A `Plan` goes to the `StageWorker` and the `MicrobatchOrigin`, and `StartAveraging` to the `ReplicaRound`. Orders
+    are numbered by slot, ballot and number, and each replaces those before it. A member that missed one asks for it
+    when the next heartbeat names it.
 
     Args:
         context: shared state; `context.plan` is written here.
@@ -71,13 +75,14 @@ class PlanFollower(Part):
         self._traffic = traffic
         self._profile = profile
         self._ready: ReadyToCommit | None = None
+        """The last report that an average is ready, kept so that it can be repeated."""
         self._group: frozenset[str] = frozenset()
         """Those with whom it averages in an attempt. If one is lost, the leader has to hear how far that has got."""
         self._heartbeats = 0
         """The number of heartbeats with which the leader has still waited in the round of `_ready`."""
 
     def shards_lost(self) -> None:
-        """The average that was reported cannot be applied here."""
+        """Stop repeating `ReadyToCommit`, since the shards that would apply its average are gone."""
         self._ready = None
 
     def decided(self, change: DecisionChange) -> None:
@@ -160,6 +165,7 @@ class PlanFollower(Part):
         return context.ready
 
     def _plan(self, plan: Plan) -> None:
+        """Adopt a plan's routes, discard this member's work if the plan says so, and start what is planned."""
         context = self._context
         context.plan.workers = workers_of(context.view, plan)
         context.plan.interrupted = (context.plan.interrupted - context.peers.reachable) & context.plan.workers
@@ -184,8 +190,10 @@ class PlanFollower(Part):
         self._origin.follow_plan()
 
     def _average(self, order: StartAveraging) -> None:
+        """Begin to average if this member has counted exactly what the order says. Else report what it has."""
         context = self._context
         self._worker.before_average(order.work.get(context.me.peer_id, ()))
+        # The closing step has no gradient to average.
         if context.step >= context.last_step:
             self.send_prepared(order, "", 0.0)
         elif set(order.work.get(context.me.peer_id, ())) != set(self._worker.counted):
@@ -269,8 +277,10 @@ class PlanFollower(Part):
         signed = None
         if digest and context.view.tolerated:
             group = order.groups[context.me.stage]
-            said = statement_of(context, context.me.peer_id, (digest, sum_of_squares), group, order.work, order.length)
-            signed = sign_average(context, said)
+            statement = statement_of(
+                context, context.me.peer_id, (digest, sum_of_squares), group, order.work, order.length
+            )
+            signed = sign_average(context, statement)
         earlier = self._ready
         is_repeated = earlier is not None and self._averaging.has(earlier.average_hash)
         if earlier is not None and order.attempts and digest and is_repeated:

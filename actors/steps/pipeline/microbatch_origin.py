@@ -1,4 +1,4 @@
-"""Originating microbatches: send a bounded number at a time into the pipeline, tell the leader which are done."""
+"""The start of the pipeline: reads the tokens of microbatches, sends them to stage 0, and reports their results."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.timers import Backoff
 
 Key = tuple[Purpose, int]
+"""A microbatch: whether it trains or validates, and its index."""
 
 
 class MicrobatchOrigin(Part):
@@ -33,19 +34,21 @@ class MicrobatchOrigin(Part):
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
         self._queue: deque[Key] = deque()
+        """The planned microbatches that have not started yet."""
         self._flying: dict[Key, PlannedRoute] = {}
+        """The microbatches in flight, each with the route on which it was started."""
         self._done: dict[Key, MicrobatchDone] = {}
         self._untold: dict[Key, MicrobatchDone] = {}
         """The finished microbatches that the leader has not been told of. In a large mesh, the leader hears of several
         at once, since each envelope costs it a signature."""
         self._backoff = Backoff()
         self._unsent: dict[TokensOf, Key] = {}
-        """Flying microbatches that wait for their tokens."""
+        """The microbatches in flight whose tokens are still being read."""
         self._asked: set[TokensOf] = set()
-        """Queued ones whose tokens are read ahead."""
+        """The tokens of queued microbatches that are already being read ahead."""
 
     def decided(self, change: DecisionChange) -> None:
-        """In another step, forget the microbatches of the last one."""
+        """Forget all microbatches if the decision ends the step's work."""
         if change.ends_work:
             for key in list(self._flying):
                 self._landed(key)
@@ -82,16 +85,16 @@ class MicrobatchOrigin(Part):
 
     @on_event(TokensRead)
     def read(self, event: TokensRead) -> None:
-        """Twins read tokens, too."""
+        """Pass the news to all parts, because replicas that check another's pass read tokens, too."""
         self._context.everyone.tokens_read(event.tokens)
 
     def tokens_read(self, tokens: TokensOf) -> None:
-        """Send the microbatch, if it waits for this."""
+        """Send the microbatch that has been waiting for these tokens, if there is one."""
         if (key := self._unsent.pop(tokens, None)) is not None:
             self._send(key)
 
     def corpus_changed(self) -> None:
-        """Queue again what could not be read. Unless the store works again first, it gets another origin."""
+        """Requeue the microbatches whose tokens could not be read. If the store stays away, they get a new origin."""
         for key in list(self._unsent.values()):
             self._landed(key)
             self._queue.appendleft(key)
@@ -111,6 +114,7 @@ class MicrobatchOrigin(Part):
             message.step_id, message.index, message.purpose, message.loss, message.route, message.tally
         )
         self._done[key] = self._untold[key] = done
+        # A large mesh batches the reports, for up to a heartbeat. The last one is never held back.
         if not (context.is_large and (self._flying or self._queue)):
             self.tell_leader()
         elif not context.timeouts.is_running(("untold",)):
@@ -123,6 +127,7 @@ class MicrobatchOrigin(Part):
         context = self._context
         route = self._flying[purpose, index]
         context.notify(MicrobatchOverdue(context.me.name, context.place(index, purpose)[1], text))
+        # If the tokens are not even read yet, the origin itself is the slow one.
         slow = route.origin if (purpose, index) in self._unsent.values() else route.replicas[0]
         late = MicrobatchLate(context.step_id, index, purpose, route, slow)
         context.send(context.leader.peer_id, late)
@@ -130,11 +135,13 @@ class MicrobatchOrigin(Part):
         self._await_result((purpose, index), route)
 
     def _landed(self, key: Key) -> None:
+        """Take a microbatch out of flight, whether it is done or given up."""
         del self._flying[key]
         self._unsent = {tokens: other for tokens, other in self._unsent.items() if other != key}
         self._context.timeouts.cancel(("origin", *key))
 
     def _fill(self) -> None:
+        """Start queued microbatches up to `max_in_flight`, and read the tokens of the next ones ahead."""
         context = self._context
         while context.held.data_ok and self._queue and len(self._flying) < context.setup.max_in_flight:
             key = self._queue.popleft()
@@ -171,6 +178,9 @@ class MicrobatchOrigin(Part):
         context.timeouts.start(context.now, ("origin", *key), "origin", text, self._depth(), route.replicas[0], times)
 
     def _depth(self) -> int:
-        """Number of waits inside this one: the origin waits longer than stage 0, stage 0 longer than stage 1, and so
-        on."""
+        """Return the number of waits nested inside the origin's, which scales its timeout.
+
+        The origin waits longer than stage 0, and stage 0 longer than stage 1. So the neighbour of a fault reports it
+        first.
+        """
         return self._context.setup.stages + 1

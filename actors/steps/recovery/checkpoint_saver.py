@@ -13,6 +13,9 @@ for, such as its last one, is not: each writer begins its part of that when it h
 Only participants that can use the store get any of this work: see `has_store`. One whose store has failed keeps
 trying its part, but others do not wait for it.
 
+A checkpoint's *place* is its (timeline, commit). Its *holders* are the members that had the commit when it became due.
+A `save` is the `CheckpointProgress` of one checkpoint.
+
 This file begins and ends a checkpoint. `checkpoint_schedule.py` says when one is due and which ones exist, and
 `checkpoint_parts.py` who writes which part.
 """
@@ -50,13 +53,15 @@ from actors.steps.shared.step_state import StepContext
 REPEAT_TIMEOUTS = 3.0
 """In a club, progress is reported again after this many minimum timeouts, in case a message was lost."""
 UPLOAD_BYTES_PER_S = 1e7
-"""No writer counts as late before it has had a second for this many bytes of the largest stage's memory."""
+"""The upload speed that is assumed. No writer is late before it could have sent the largest stage's memory at it."""
 UPLOAD_PATIENCE = 3.0
-"""One whose own part is under way suspects nobody for this many times the wait for a last checkpoint."""
+"""A writer that is still writing its own part suspects nobody for this many times the wait for a last checkpoint."""
 MAX_EARLY = 256
+"""The most messages that are kept about checkpoints that have not begun here."""
 MAX_UNFINISHED = 4
+"""The most earlier checkpoints that can still be completed."""
 MAX_REASON = 400
-"""Characters of a reason that is sent to others."""
+"""The most characters of a failure's reason that are sent to others."""
 
 
 class CheckpointSaver(Part):
@@ -77,8 +82,9 @@ class CheckpointSaver(Part):
         self._known = KnownCheckpoints(context)
         self._schedule = CheckpointSchedule(context)
         self._due: CheckpointProgress | None = None
-        """The checkpoint of the newest step, whenever this participant's part can only be written later."""
+        """The checkpoint of the newest step, while this participant waits for its shards to hold that commit."""
         self._now: CheckpointProgress | None = None
+        """The checkpoint that this participant is writing."""
         self._earlier: deque[CheckpointProgress] = deque(maxlen=MAX_UNFINISHED)
         """Checkpoints before `_now` that are completed if their parts arrive. Nobody takes over work for them."""
         self._follows_another = NO_CHECKPOINT
@@ -90,7 +96,7 @@ class CheckpointSaver(Part):
         self._order_at = -math.inf
         """When this member, as the leader, may order a checkpoint again."""
         self._warned: set[int] = set()
-        """Stages of which the user knows that no replica has a store."""
+        """The stages for which the user has been warned that no replica can reach the store."""
         self._lists_again = False
         """Whether the store may have been listed before this process knew of the newest commit."""
 
@@ -99,8 +105,8 @@ class CheckpointSaver(Part):
     def decided(self, change: DecisionChange) -> None:
         """A checkpoint may be due. The decision determines the writers, regardless of later changes."""
         saved = self._context.saved
-        doubts = self._context.view.tolerated
-        places = (saved.newest_checkpoint, NO_CHECKPOINT if doubts else change.decision.newest_checkpoint)
+        voters_may_lie = self._context.view.tolerated
+        places = (saved.newest_checkpoint, NO_CHECKPOINT if voters_may_lie else change.decision.newest_checkpoint)
         saved.newest_checkpoint = max(filter(self._context.may_exist, places), default=NO_CHECKPOINT)
         if change.rolled_back:  # its commits come again, and members must agree on whose turn it is
             self._writers.failed_at.clear()
@@ -122,13 +128,13 @@ class CheckpointSaver(Part):
             self.stores_changed()
 
     def shards_built(self) -> None:
-        """A checkpoint that was written before a night may be in no decision, and all have forgotten it."""
+        """In a club, list the store. All members may have been off since a checkpoint that no decision names."""
         if self._context.setup.members_return and self._context.setup.checkpoint_interval:
             self._lists_again = True
             self._context.out.append(effects.ListCheckpoints())
 
     def peer_forgotten(self, peer: str) -> None:
-        """It writes no checkpoints any more."""
+        """Forget what is known of a peer's checkpoints and failures."""
         self._known.forget_peer(peer)
         self._writers.failed_at.pop(peer, None)
 
@@ -146,22 +152,22 @@ class CheckpointSaver(Part):
     def commit_prepared(self, length: int) -> None:
         """Let the leader know if this participant still works on a checkpoint."""
         places = self._parts.under_way
-        now = self._now
-        if now is not None and (now.sealing or now.committing) and not self._is_over(now):
-            places.add(now.place)
+        save = self._now
+        if save is not None and (save.sealing or save.committing) and not self._is_over(save):
+            places.add(save.place)
         if places:
             self._schedule.report(max(places)[1], length)
 
     @on_message(StillSaving)
     def still_saving(self, peer: str, message: StillSaving) -> None:
-        """The next checkpoint may have to be skipped."""
+        """Note that a peer is still writing a checkpoint, so that the next one may have to be skipped."""
         self._schedule.receive(peer, message)
 
-    def _is_over(self, progress: CheckpointProgress) -> bool:
+    def _is_over(self, save: CheckpointProgress) -> bool:
         """Whether a checkpoint exists or cannot be completed. A lost node does not bring its part back."""
         saved = self._context.saved
-        is_lost = progress.is_interrupted and self._context.setup.checkpoint.is_on_nodes
-        return is_lost or progress.place <= max(saved.newest_checkpoint, saved.failed_checkpoint)
+        is_lost = save.is_interrupted and self._context.setup.checkpoint.is_on_nodes
+        return is_lost or save.place <= max(saved.newest_checkpoint, saved.failed_checkpoint)
 
     def limit_s(self, uplinks: Iterable[float] = ()) -> float:
         """Return how long the run waits for the checkpoint of the newest commit; see `last_save_s`."""
@@ -174,22 +180,22 @@ class CheckpointSaver(Part):
     def _is_being_copied(self) -> bool:
         """Whether a checkpoint only waits for its keepers, and has not taken too long for that."""
         context = self._context
-        now = self._now
-        if now is None or not context.setup.checkpoint.keepers or self._is_over(now):
+        save = self._now
+        if save is None or not context.setup.checkpoint.keepers or self._is_over(save):
             return False
-        return len(now.stages) == context.setup.stages and context.now - now.began < self._copy_s
+        return len(save.stages) == context.setup.stages and context.now - save.began < self._copy_s
 
     @property
     def _copy_s(self) -> float:
         return last_save_s(self._context.setup.min_timeout_s, self._context.setup.stage_bytes)
 
     def _assign(self, holders: dict[str, int]) -> None:
-        """These participants write the checkpoint of the step under way, unless that is impossible."""
+        """Make the current step's checkpoint due, with these writers (peer id -> stage), or report why it cannot be."""
         context = self._context
         place = self._place(self._context.step)
         context.saved.assigned = place
         begun = filter(None, (self._now, self._watched))
-        if any(progress.place < place and not self._is_over(progress) for progress in begun):
+        if any(save.place < place and not self._is_over(save) for save in begun):
             self._follows_another = place
         if why := self._writers.why_impossible(holders):
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
@@ -214,13 +220,13 @@ class CheckpointSaver(Part):
         """As the leader, order a checkpoint of the newest commit unless one is under way. Return whether it exists."""
         context = self._context
         place = self._place(self._context.step)
-        now = next((one for one in (self._now, self._watched) if one is not None and one.place == place), None)
+        save = next((known for known in (self._now, self._watched) if known is not None and known.place == place), None)
         if place <= context.saved.newest_checkpoint:
             return True
         is_begun = place == context.saved.assigned and place > context.saved.failed_checkpoint
-        is_stuck = now is None or now.is_interrupted or context.now - now.began > self._copy_s
-        if now is not None:  # a leader that has restarted was not told of the holders that were lost before
-            is_stuck |= not now.holders.keys() <= context.peers.reachable
+        is_stuck = save is None or save.is_interrupted or context.now - save.began > self._copy_s
+        if save is not None:  # a leader that has restarted was not told of the holders that were lost before
+            is_stuck |= not save.holders.keys() <= context.peers.reachable
         if context.now >= self._order_at and (not is_begun or (is_stuck and self._due is None)):
             self._order_at = context.now + context.setup.min_timeout_s
             context.send_members(SaveOrdered(context.decision.slot, tuple(sorted(holders))))
@@ -234,8 +240,8 @@ class CheckpointSaver(Part):
         """
         context = self._context
         place = self._place(context.step)
-        begun = [one for one in (self._now, self._watched) if one is not None and one.place == place]
-        if context.setup.checkpoint.keepers and any(one.holders.keys() - context.peers.reachable for one in begun):
+        begun = [save for save in (self._now, self._watched) if save is not None and save.place == place]
+        if context.setup.checkpoint.keepers and any(save.holders.keys() - context.peers.reachable for save in begun):
             self.order(holders)
 
     @on_message(SaveOrdered)
@@ -311,7 +317,7 @@ class CheckpointSaver(Part):
 
     @on_timer("repeat")
     def repeat(self, timer: str, text: str) -> None:
-        """The checkpoint is still under way, and a club's training does not end without its last one."""
+        """Repeat the progress in case a message was lost. A club's run does not end without its last checkpoint."""
         if self._now is not None:
             self._report_progress(self._now)
             self._known.list_again()
@@ -319,31 +325,31 @@ class CheckpointSaver(Part):
 
     @on_timer("save")
     def overdue(self, timer: str, text: str) -> None:
-        """A holder does not act in time: another one acts, too."""
-        now = self._now
-        if now is None:
+        """The checkpoint is late. Keep waiting if there is a reason; else let another holder do the missing work."""
+        save = self._now
+        if save is None:
             return
-        if self._is_being_copied or (now.written and self._awaits_validation(now)):
+        if self._is_being_copied or (save.written and self._awaits_validation(save)):
             self._await("stages")
             return
-        if self._is_uploading(now):
-            self._await("stages" if now.written else "parts")
+        if self._is_uploading(save):
+            self._await("stages" if save.written else "parts")
             return
-        if self._context.is_large and self._context.me.peer_id not in self._writers.collectors(now, now.writers):
+        if self._context.is_large and self._context.me.peer_id not in self._writers.collectors(save, save.writers):
             self._await("parts")
             return
-        self._context.notify(CheckpointDelayed(now.place[1], text))
-        if not now.written:
-            self._parts.write_again(now)
-            self._parts.take_over(now, late=True)
+        self._context.notify(CheckpointDelayed(save.place[1], text))
+        if not save.written:
+            self._parts.write_again(save)
+            self._parts.take_over(save, late=True)
             self._await("parts")
             return
-        now.turn += 1
-        now.sealing = now.committing = False
+        save.turn += 1
+        save.sealing = save.committing = False
         self._await("stages")
         self._advance(self._now)
 
-    def _is_uploading(self, now: CheckpointProgress) -> bool:
+    def _is_uploading(self, save: CheckpointProgress) -> bool:
         """Whether the writers are merely slow. A second upload of a part would then slow all of them down.
 
         Large parts get the time of a thin link. The writers of a lab share theirs, so they also wait while their own
@@ -351,13 +357,13 @@ class CheckpointSaver(Part):
         """
         context = self._context
         setup = context.setup
-        if now.failures or len(now.stages) == setup.stages:
+        if save.failures or len(save.stages) == setup.stages:
             return False
         least_s = max(setup.stage_bytes, default=0) / UPLOAD_BYTES_PER_S
         if not setup.layout.has_holders:
-            return context.now - now.began < least_s
-        is_writing = bool(now.asked - now.mine.keys()) and context.now < now.began + UPLOAD_PATIENCE * self._copy_s
-        return is_writing or context.now - now.began < max(least_s, 2 * (now.advanced_at - now.began))
+            return context.now - save.began < least_s
+        is_writing = bool(save.asked - save.mine.keys()) and context.now < save.began + UPLOAD_PATIENCE * self._copy_s
+        return is_writing or context.now - save.began < max(least_s, 2 * (save.advanced_at - save.began))
 
     def shards_lost(self) -> None:
         """The shards are gone with the commit: tell the other holders. If it returns, write the part then."""
@@ -373,20 +379,21 @@ class CheckpointSaver(Part):
         if lost is None or me not in lost.holders or lost.writers.index(me) in lost.mine:
             return
         self._due = lost
-        word = PartWritten(*lost.place, lost.stage, lost.writers.index(me), b"")
+        # An empty receipt tells the others that this participant cannot write its part.
+        unable = PartWritten(*lost.place, lost.stage, lost.writers.index(me), b"")
         for peer in self._writers.first_of(lost) if context.is_large else lost.holders:
             if peer in context.peers.reachable and peer != me:
-                context.send(peer, word)
+                context.send(peer, unable)
 
     def _set_aside(self) -> None:
         """Make way for the checkpoint of the newest commit. An earlier one can still be completed."""
-        now = self._now
-        if now is not None and now.place[1] < self._context.step and not self._is_over(now):
-            self._earlier.append(now)
+        save = self._now
+        if save is not None and save.place[1] < self._context.step and not self._is_over(save):
+            self._earlier.append(save)
         self.forget()
 
     def _progress_of(self, place: tuple[int, int]) -> CheckpointProgress | None:
-        return next((one for one in (self._now, *self._earlier) if one is not None and one.place == place), None)
+        return next((save for save in (self._now, *self._earlier) if save is not None and save.place == place), None)
 
     def forget(self) -> None:
         """Forget the checkpoint under way."""
@@ -396,27 +403,27 @@ class CheckpointSaver(Part):
 
     # Completing
 
-    def _advance(self, now: CheckpointProgress | None) -> None:
+    def _advance(self, save: CheckpointProgress | None) -> None:
         """Finalize the stage, or write the manifest, if it is this participant's turn."""
         context = self._context
-        if now is None or (now is not self._now and self._is_over(now)):
+        if save is None or (save is not self._now and self._is_over(save)):
             return
-        is_complete = len(now.stages) == context.setup.stages
-        if now.written and now.stage not in now.stages:
-            if not now.sealing and self._writers.is_our_turn(now, now.writers):
-                now.sealing = True
-                ends_early = context.ends_early_at(now.place[1])
-                context.out.append(effects.FinalizeStage(*now.place, _in_order(now.parts), ends_early, now.moments))
-        elif self._awaits_validation(now):
+        is_complete = len(save.stages) == context.setup.stages
+        if save.written and save.stage not in save.stages:
+            if not save.sealing and self._writers.is_our_turn(save, save.writers):
+                save.sealing = True
+                ends_early = context.ends_early_at(save.place[1])
+                context.out.append(effects.FinalizeStage(*save.place, _in_order(save.parts), ends_early, save.moments))
+        elif self._awaits_validation(save):
             return
-        elif is_complete and not now.committing and self._writers.is_our_turn(now, now.holders):
-            now.committing = True
-            context.out.append(effects.CommitCheckpoint(*now.place, _in_order(now.stages)))
+        elif is_complete and not save.committing and self._writers.is_our_turn(save, save.holders):
+            save.committing = True
+            context.out.append(effects.CommitCheckpoint(*save.place, _in_order(save.stages)))
 
-    def _awaits_validation(self, now: CheckpointProgress) -> bool:
+    def _awaits_validation(self, save: CheckpointProgress) -> bool:
         """Whether a manifest waits for the leader. The last one must say itself whether its checkpoint is the best."""
         context = self._context
-        is_last = context.setup.train.tracks_best and now.place[1] == context.last_step
+        is_last = context.setup.train.tracks_best and save.place[1] == context.last_step
         return is_last and context.saved.validated[0] != context.step_id and not context.peers.stopping
 
     @on_message(Validated)
@@ -441,15 +448,15 @@ class CheckpointSaver(Part):
         self._parts.write_waiting(self._now)
 
     def checkpoints_changed(self) -> None:
-        """No part waits any longer for one of a checkpoint that exists or has failed."""
+        """Begin a part that was waiting for an earlier checkpoint, which may now exist or have failed."""
         self._parts.write_waiting(self._now)
 
     @on_event(events.StageFinalized)
     def stage_sealed(self, event: events.StageFinalized) -> None:
         """This stage is complete in the store."""
-        if progress := self._progress_of((event.timeline, event.commit)):
-            progress.sealing = False
-            self._context.send_members(StageComplete(*progress.place, progress.stage, event.receipt))
+        if save := self._progress_of((event.timeline, event.commit)):
+            save.sealing = False
+            self._context.send_members(StageComplete(*save.place, save.stage, event.receipt))
 
     @on_event(events.CheckpointCommitted)
     def committed(self, event: events.CheckpointCommitted) -> None:
@@ -458,26 +465,28 @@ class CheckpointSaver(Part):
 
     @on_event(events.SaveFailed)
     def failed(self, event: events.SaveFailed) -> None:
-        """The store or a disk does not accept it. Another holder tries, if there is one; else the checkpoint fails."""
+        """A write to the store has failed. Another holder tries, if there is one; else the checkpoint fails."""
         context = self._context
-        now = self._now
+        save = self._now
         place = (event.timeline, event.commit)
         me = context.me.peer_id
-        alone = True
+        others_can_write = True
         self._writers.failed_at[me] = event.commit
         self._parts.abandon(place)
-        self._parts.write_waiting(now)
-        if now is not None and place == now.place:
-            now.sealing = now.committing = False
-            now.failures += 1
-            others = self._writers.able(now, now.holders if now.stage in now.stages else now.writers)
-            alone = any(not self._writers.is_failing(now, peer) for peer in others)
-        replaced = place <= context.saved.newest_checkpoint or (alone and now is not None and place == now.place)
+        self._parts.write_waiting(save)
+        if save is not None and place == save.place:
+            save.sealing = save.committing = False
+            save.failures += 1
+            others = self._writers.able(save, save.holders if save.stage in save.stages else save.writers)
+            others_can_write = any(not self._writers.is_failing(save, peer) for peer in others)
+        replaced = place <= context.saved.newest_checkpoint or (
+            others_can_write and save is not None and place == save.place
+        )
         if replaced:
             context.notify(StoreFailed(context.me.name, event.reason))
         else:
             context.notify(CheckpointNotWritten(event.commit, event.reason))
-        context.send_members(CheckpointAnnounced(*place, event.reason[:MAX_REASON], alone))
+        context.send_members(CheckpointAnnounced(*place, event.reason[:MAX_REASON], others_can_write))
 
     # What others report
 
@@ -487,33 +496,33 @@ class CheckpointSaver(Part):
         if isinstance(message, CheckpointAnnounced):
             self._stored(peer, message)
             return
-        now = self._now
+        current = self._now
         place = (message.timeline, message.commit)
-        progress = self._progress_of(place)
-        if progress is None:
-            if place > max(now.place if now is not None else (-1, -1), self._context.saved.newest_checkpoint):
+        save = self._progress_of(place)
+        if save is None:
+            if place > max(current.place if current is not None else (-1, -1), self._context.saved.newest_checkpoint):
                 self._reorder_buffer.append((peer, message))
             self._context.ignore("progress of another checkpoint")
         elif isinstance(message, PartWritten):
-            self._saved(progress, peer, message)
+            self._saved(save, peer, message)
         elif 0 <= message.stage < self._context.setup.stages:
-            progress.stages[message.stage] = message.receipt
-        self._advance(progress or now)
+            save.stages[message.stage] = message.receipt
+        self._advance(save or current)
 
-    def _saved(self, now: CheckpointProgress, peer: str, message: PartWritten) -> None:
+    def _saved(self, save: CheckpointProgress, peer: str, message: PartWritten) -> None:
         """A replica of this stage has written a part, or a holder has lost the commit."""
         if not message.receipt:
-            now.unable.add(peer)
+            save.unable.add(peer)
             self._parts.take_over(self._now)
-        elif message.stage == now.stage and 0 <= message.part < len(now.writers) and message.part not in now.parts:
-            now.parts[message.part] = message.receipt
-            now.advanced_at = self._context.now
-            now.unable.discard(peer)
+        elif message.stage == save.stage and 0 <= message.part < len(save.writers) and message.part not in save.parts:
+            save.parts[message.part] = message.receipt
+            save.advanced_at = self._context.now
+            save.unable.discard(peer)
             # Its store works again, so it can help others.
             if self._writers.failed_at.get(peer, math.inf) < message.commit:
                 del self._writers.failed_at[peer]
                 self._parts.take_over(self._now)
-            if now.written and now is self._now:
+            if save.written and save is self._now:
                 self._context.timeouts.done(self._context.now, ("save",))
                 self._await("stages")
 
@@ -553,7 +562,7 @@ class CheckpointSaver(Part):
         return self._known.is_settled(commit)
 
     def peer_up(self, peer: str) -> None:
-        """It may have missed the newest checkpoint, and progress of the one under way."""
+        """Tell a peer of the newest checkpoint and of the progress of the current one, which it may have missed."""
         context = self._context
         newest = self._context.saved.newest_checkpoint
         if newest[1] >= 0:
@@ -561,25 +570,25 @@ class CheckpointSaver(Part):
         self.peers_changed()
 
     def peer_lost(self, peer: str) -> None:
-        """Other holders of the commit write its parts."""
-        for progress in filter(None, (self._now, self._watched)):
-            progress.is_interrupted |= peer in progress.holders
+        """Let other holders of the commit write a lost peer's parts."""
+        for save in filter(None, (self._now, self._watched)):
+            save.is_interrupted |= peer in save.holders
         self.peers_changed()
 
     def peers_changed(self) -> None:
         """A participant came, left or moved: take over its parts, and repeat what it may have missed."""
-        now = self._now
-        if now is None:
+        save = self._now
+        if save is None:
             return
-        self._report_progress(now)
+        self._report_progress(save)
         self._parts.take_over(self._now)
         self._advance(self._now)
 
-    def _report_progress(self, now: CheckpointProgress) -> None:
-        for part in sorted(now.mine):
-            self._parts.report(now, part)
-        if (mine := now.stages.get(now.stage)) is not None and self._writers.is_our_turn(now, now.writers):
-            self._context.send_members(StageComplete(*now.place, now.stage, mine))
+    def _report_progress(self, save: CheckpointProgress) -> None:
+        for part in sorted(save.mine):
+            self._parts.report(save, part)
+        if (mine := save.stages.get(save.stage)) is not None and self._writers.is_our_turn(save, save.writers):
+            self._context.send_members(StageComplete(*save.place, save.stage, mine))
 
 
 def _in_order(receipts: dict[int, bytes]) -> tuple[bytes, ...]:

@@ -1,4 +1,14 @@
-"""The commit that a leader proposes, and the checks before it. Pure functions."""
+"""Builds the commit that a leader proposes, and checks what goes into it. Pure functions.
+
+After averaging, each member sends a `ReadyToCommit`. `prepared` has these reports by peer id, and `order` is the
+`StartAveraging` that they answer. The functions have three jobs:
+
+1. `dissenters`, `disagreement` and `contradicting` compare the reports, since replicas must commit the same average.
+2. `commit_record` and `step_decision` build the proposal from them.
+3. `is_record`, `is_round` and their helpers bound its figures. Voters use them on a leader's proposal.
+
+A *closing* decision ends the run, and commits no step.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +33,9 @@ from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.voter_choice import with_voters
 
 KEPT_SENDERS = 8
+"""The most senders that a profile keeps in a commit record."""
 MAX_NAME_BYTES = 64
-"""With these, a profile fits into `room.PROFILE`."""
+"""The longest name of such a sender. With both limits, a profile fits into `room.PROFILE`."""
 
 
 def clip_factor(norm: float, clip: float) -> float:
@@ -33,7 +44,7 @@ def clip_factor(norm: float, clip: float) -> float:
 
 
 def step_clip_factor(context: StepContext, norm: float) -> float:
-    """Return that of the step under way. Local steps are clipped one by one, and their average is not."""
+    """Return the clip factor of the current step. Local steps are clipped one by one, and their average is not."""
     return 1.0 if context.is_local(context.step) else clip_factor(norm, context.setup.max_grad_norm)
 
 
@@ -47,7 +58,9 @@ def step_decision(
 ) -> Decision:
     """Return the decision that commits the current step or, if `closing`, ends the run."""
     decision = context.decision
-    passes = {sum(prepared[peer].passes for peer in group) for group in order.groups.values()}
+    # Each stage has a checksum of the passes that it has counted. If they differ, the two sides of a boundary have seen
+    # different messages, and their codecs must not learn from them.
+    pass_checksums = {sum(prepared[peer].passes for peer in group) for group in order.groups.values()}
     next_commit = context.step if closing else context.step + order.length
     saved = context.saved
     is_saved = (context.timeline_of(context.step), context.step) in (saved.newest_checkpoint, saved.announced)
@@ -70,7 +83,7 @@ def step_decision(
         decision.tickets,
         {} if closing else _receipts(context, order, prepared),
         decision.liars_removed,
-        codec_learns=len(passes) == 1 or record.local_steps is None,
+        codec_learns=len(pass_checksums) == 1 or record.local_steps is None,
         manifests=manifests_to_name(context),
         convicted=decision.convicted,
         pardons=decision.pardons,
@@ -106,13 +119,13 @@ def dissenters(
 
     Contributors do not count for a majority.
     """
-    found: set[str] = set()
+    dissenting: set[str] = set()
     for group in order.groups.values():
         believed = [peer for peer in group if peer not in contributors] or group
-        usual, times = Counter(prepared[peer].parameter_hash for peer in believed).most_common(1)[0]
-        if times > len(believed) / 2:
-            found |= {peer for peer in group if prepared[peer].parameter_hash != usual}
-    return found
+        usual_hash, votes = Counter(prepared[peer].parameter_hash for peer in believed).most_common(1)[0]
+        if votes > len(believed) / 2:
+            dissenting |= {peer for peer in group if prepared[peer].parameter_hash != usual_hash}
+    return dissenting
 
 
 def disagreement(
@@ -132,8 +145,8 @@ def disagreement(
         counts = Counter(index for report in reports for index in report.all_counted)
         expected = dict.fromkeys(planned.difference(from_bitmap(order.gaps.get(stage, b""))), 1)
         if counts != expected:
-            odd = sorted(index for index in {*counts, *expected} if counts[index] != expected.get(index, 0))
-            times = ", ".join(f"{index} {counts[index]} times" for index in odd[:4])
+            miscounted = sorted(index for index in {*counts, *expected} if counts[index] != expected.get(index, 0))
+            times = ", ".join(f"{index} {counts[index]} times" for index in miscounted[:4])
             return f"stage {stage} ({names}) counted microbatch {times}"
     return ""
 
@@ -144,28 +157,30 @@ def contradicting(context: StepContext, order: StartAveraging, prepared: Mapping
     Without a majority, one replica is believed: the leader itself, else another one in each slot, as no one can prove
     that it is right.
     """
-    found: dict[str, str] = {}
+    reasons: dict[str, str] = {}
     for group in order.groups.values():
         wrong = {
             peer: "it has counted other microbatches than planned"
             for peer in group
             if _miscounted(order, peer, prepared)
         }
-        said = {peer: _average_of(prepared[peer]) for peer in group if peer not in wrong}
-        if not said:
+        claims = {peer: _average_of(prepared[peer]) for peer in group if peer not in wrong}
+        if not claims:
             continue
-        squares = {peer: prepared[peer].sum_of_squares for peer in said}
-        if len(set(said.values())) == 1 and not same_squares(min(squares.values()), max(squares.values())):
-            said = {peer: ("", "", repr(squares[peer])) for peer in said}  # rounding has hidden the difference
-        founders = founders_among(context, said) or list(said)
-        usual, times = Counter(said[peer] for peer in founders).most_common(1)[0]
-        if 2 * times <= len(founders) and len(founders) > 1:
+        squares = {peer: prepared[peer].sum_of_squares for peer in claims}
+        if len(set(claims.values())) == 1 and not same_squares(min(squares.values()), max(squares.values())):
+            claims = {peer: ("", "", repr(squares[peer])) for peer in claims}  # rounding has hidden the difference
+        founders = founders_among(context, claims) or list(claims)
+        usual, votes = Counter(claims[peer] for peer in founders).most_common(1)[0]
+        if 2 * votes <= len(founders) and len(founders) > 1:
             finite = [peer for peer in founders if math.isfinite(prepared[peer].sum_of_squares)] or founders
             believed = context.me.peer_id if context.me.peer_id in finite else finite[order.slot % len(finite)]
-            usual = said[believed]
-        others = {peer: "it reports another average than the rest of its stage" for peer in said if said[peer] != usual}
-        found |= {**wrong, **others}
-    return found
+            usual = claims[believed]
+        others = {
+            peer: "it reports another average than the rest of its stage" for peer in claims if claims[peer] != usual
+        }
+        reasons |= {**wrong, **others}
+    return reasons
 
 
 def _miscounted(order: StartAveraging, peer: str, prepared: Mapping[str, ReadyToCommit]) -> bool:
@@ -173,7 +188,7 @@ def _miscounted(order: StartAveraging, peer: str, prepared: Mapping[str, ReadyTo
 
 
 def _average_of(report: ReadyToCommit) -> tuple[str, str, str]:
-    """What is equal for all replicas of a stage. The sum is text, as no number equals nan, and rounded."""
+    """Return what must be equal among a stage's replicas. The sum is rounded, and is text because NaN != NaN."""
     return report.parameter_hash, report.average_hash, f"{report.sum_of_squares:.4e}"
 
 
@@ -188,7 +203,7 @@ def commit_record(
 ) -> CommitRecord:
     """Return the record of a step. A closing step has no losses. `TrustPolicy` has bounded the members' figures."""
     setup = context.setup
-    trains = bool(losses)
+    is_training_step = bool(losses)
     by_name = {context.name(peer): report for peer, report in prepared.items()}
     profiles = _highest_loads({name: report.profile for name, report in by_name.items()}, _site_witnesses(context))
     boundary: Counter[int] = Counter()
@@ -196,12 +211,12 @@ def commit_record(
         boundary.update(report.traffic.boundary)
     return CommitRecord(
         step=context.step,
-        commit=context.step + trains,
+        commit=context.step + is_training_step,  # a closing step makes no new commit
         loss=_mean(losses),
-        grad_norm=norm if trains else None,
+        grad_norm=norm if is_training_step else None,
         clip_factor=step_clip_factor(context, norm),
-        lr=setup.learning_rate(context.step) if trains else 0.0,
-        tokens=setup.num_microbatches * setup.tokens_per_microbatch if trains else 0,
+        lr=setup.learning_rate(context.step) if is_training_step else 0.0,
+        tokens=setup.num_microbatches * setup.tokens_per_microbatch if is_training_step else 0,
         seconds=context.now - context.times.decided_at,
         validation_loss=_mean(setup.train.without_leak(validated)),
         set_losses=setup.train.set_losses(validated),
@@ -261,20 +276,21 @@ def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> Com
 
 
 def _site_witnesses(context: StepContext) -> set[str]:
-    """Return the names of the members whose profiles show whether the lab's link is full, however low their load."""
+    """Return the founders whose profiles a record keeps first, since they show whether the lab's link is full."""
     if not context.trust.weighs_site_links:
         return set()
     return set(map(context.name, founders_among(context, context.view.peers)))
 
 
 def _highest_loads(profiles: Mapping[str, StepProfile], first: Collection[str] = ()) -> dict[str, StepProfile]:
+    """Return the profiles that a record has room for: those named in `first`, then those with the highest load."""
     measured = {name: profile for name, profile in profiles.items() if profile.seconds > 0}
     names = nlargest(MAX_PROFILES, measured, key=lambda name: (name in first, measured[name].load))
     return {name: _with_few_senders(measured[name]) for name in names}
 
 
 def _with_few_senders(profile: StepProfile) -> StepProfile:
-    """A report may name more senders than a record has room for."""
+    """Return the profile with only its `KEPT_SENDERS` longest entries of `arriving`, so that it fits a record."""
     arriving = {name: seconds for name, seconds in profile.arriving.items() if len(name.encode()) <= MAX_NAME_BYTES}
     kept = set(nlargest(KEPT_SENDERS, arriving, key=arriving.__getitem__))
     return replace(profile, arriving={name: seconds for name, seconds in arriving.items() if name in kept})
@@ -288,15 +304,15 @@ def _mean(values: Sequence[float]) -> float | None:
 
 
 MAX_COUNT = 2**48
-"""Bytes that a participant sends in a step, and its tokens/s. The sum over all participants fits 64 bits."""
+"""The limit for the bytes that a participant sends in a step, and for its tokens/s. The sum over all fits 64 bits."""
 MAX_FIGURE = 1e30
-"""FLOPs and seconds."""
+"""The limit for the FLOPs and seconds in a profile."""
 MAX_TEXT = 128
 """Length of a name, a hash or a signature."""
 MAX_SENDERS = 64
 """The maximum number of senders in a profile."""
 
-# Of a timeline.
+# The limits for the length of one time slice in a profile's `StepTimeline`.
 MIN_SLICE_S = 1e-6
 MAX_SLICE_S = 1e6
 
@@ -323,7 +339,7 @@ def _is_timeline(timeline: StepTimeline | None) -> bool:
 
 
 def is_round(context: StepContext, record: CommitRecord) -> bool:
-    """Whether a record has local steps just if the step under way begins a round of them, and can be split."""
+    """Whether a record has local steps exactly if the current step begins a round of them, and they are consistent."""
     setup = context.setup
     local = record.local_steps
     if local is None or not context.is_local(context.step):
@@ -332,7 +348,7 @@ def is_round(context: StepContext, record: CommitRecord) -> bool:
         0 < len(local.losses) == len(local.rates) <= setup.rounds.length(context.step)
         and (local.microbatches, record.counted, record.round) == (setup.num_microbatches, {}, None)
         and _names_workers(context, record, local)
-        and all(is_below(one, len(local.losses) * local.microbatches) for one in local.counted.values())
+        and all(is_below(bitmap, len(local.losses) * local.microbatches) for bitmap in local.counted.values())
     )
 
 
@@ -358,10 +374,10 @@ def is_record(context: StepContext, decision: Decision, record: CommitRecord) ->
         (record.commit, record.slot, record.era) == (decision.step, decision.slot, len(decision.rollbacks))
         and named <= stages.keys()
         and record.stages.items() <= stages.items()
-        and all(len(one) <= len(stages) for one in lists)
-        and all(len(one) <= context.setup.num_microbatches for one in record.counted.values())
-        and all(len(one) <= MAX_TEXT for one in (*record.hashes.values(), *decision.holders))
-        and all(len(one) <= MAX_TEXT for one in decision.receipts.values())
+        and all(len(entries) <= len(stages) for entries in lists)
+        and all(len(indices) <= context.setup.num_microbatches for indices in record.counted.values())
+        and all(len(text) <= MAX_TEXT for text in (*record.hashes.values(), *decision.holders))
+        and all(len(receipt) <= MAX_TEXT for receipt in decision.receipts.values())
         and len(record.set_losses) in (0, context.setup.train.scored_sets)
         and len(record.boundary_bytes) < context.setup.stages
         and len(decision.averages) <= context.setup.stages

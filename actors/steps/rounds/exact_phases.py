@@ -1,4 +1,9 @@
-"""The leader of an exact round plans until every stage has counted every microbatch, and then waits for all parts."""
+"""The leader of an exact round plans until every stage has counted every microbatch, and then waits for all parts.
+
+In an *exact* round, no microbatch is dropped: lost work is computed again. `WorkPhase` and `AveragePhase` are the two
+phases of `Leader` that do that. Each method handles one event and returns the next phase, so `return self.name` means
+that the phase goes on.
+"""
 
 from __future__ import annotations
 
@@ -42,17 +47,17 @@ class WorkPhase(BaseWorkPhase):
             context.timeouts.after(context.now, ("absence",), seconds, "")
             return self.name
         planner.reset_double_counts(broadcast.number + 1)
-        left = planner.remaining()
-        if not left and not self._round_continues():
-            left = planner.repeats()
-        elif not left and not slot.member_reports.resetting:
+        remaining = planner.remaining()
+        if not remaining and not self._round_continues():
+            remaining = planner.repeats()
+        elif not remaining and not slot.member_reports.resetting:
             slot.disruptions.begin_step()
-            left = planner.begin_step()
-        if not left and not slot.member_reports.resetting:
+            remaining = planner.begin_step()
+        if not remaining and not slot.member_reports.resetting:
             is_saved = self._best_is_saved() and (not planner.closing or self._last_is_saved())
             return LeaderPhase.AVERAGE if is_saved else self.name
         if not planner.planned:
-            broadcast.send_order(planner.plan(broadcast.next(), left))
+            broadcast.send_order(planner.plan(broadcast.next(), remaining))
             text = f"step {planner.step}: no microbatch came through"
             context.timeouts.start(context.now, ("done",), "done", text, DONE_DEPTH, times=planner.timeout_factor)
         return self.name
@@ -89,13 +94,13 @@ class WorkPhase(BaseWorkPhase):
         if context.setup.hosted and context.setup.checkpoint_interval:
             context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
             return self._checkpoint_saver.order(self._slot.member_reports.workers())
-        left = context.times.decided_at + self._save_limit_s() - context.now
-        if self._checkpoint_saver.settled or left <= 0 or context.step <= context.setup.first_commit:
+        remaining_s = context.times.decided_at + self._save_limit_s() - context.now
+        if self._checkpoint_saver.settled or remaining_s <= 0 or context.step <= context.setup.first_commit:
             return True
         if context.setup.orders_checkpoints and not self._slot.member_reports.missing_stages():
             self._checkpoint_saver.order_if_interrupted(self._slot.member_reports.workers())
-            left = min(left, context.setup.heartbeat_s)
-        context.timeouts.after(context.now, ("saving",), left, "")
+            remaining_s = min(remaining_s, context.setup.heartbeat_s)
+        context.timeouts.after(context.now, ("saving",), remaining_s, "")
         return False
 
     def report(self, sender: str, report: MemberReport) -> LeaderPhase:
@@ -125,14 +130,14 @@ class WorkPhase(BaseWorkPhase):
         return self.consider_soon()
 
     def microbatch_returned(self, sender: str, message: MicrobatchDone) -> LeaderPhase:
-        """A member that may lie is believed once for each planned route."""
+        """Take a member's word that a microbatch is done. One that may lie is believed once for each planned route."""
         is_passed_on = message.purpose is Purpose.VALIDATE and message.route.replicas[-1:] != (sender,)
         if is_passed_on and sender in self._context.decision.contributors and self._context.trust.wants_own_losses:
             return self.name
         return self.microbatch_done(message) if self._slot.disruptions.believes_done(sender, message) else self.name
 
     def microbatch_overdue(self, sender: str, message: MicrobatchLate) -> LeaderPhase:
-        """A member that may lie is believed only so often."""
+        """Take a member's word that a microbatch is late. One that may lie is believed only so often."""
         context = self._context
         if not self._slot.disruptions.believes_late(sender, message):
             return self.name
@@ -154,7 +159,7 @@ class WorkPhase(BaseWorkPhase):
         return self.work_dropped(peer, key)
 
     def microbatch_done(self, message: MicrobatchDone) -> LeaderPhase:
-        """Average after the last one."""
+        """Note a finished microbatch and watch for a straggler. After the last one, plan on or begin to average."""
         if message.step_id != self._context.step_id:
             return self.name
         self._context.timeouts.restart(self._context.now, ("done",))
@@ -172,7 +177,7 @@ class WorkPhase(BaseWorkPhase):
         return self.consider_soon() if self._context.is_large else self._advance()
 
     def microbatch_late(self, message: MicrobatchLate) -> LeaderPhase:
-        """Choose another route for it."""
+        """Choose another route for a late microbatch."""
         self._slot.planner.late(message)
         return self._after_exclusions()
 
@@ -241,7 +246,7 @@ class AveragePhase(BaseAveragePhase):
         return self.name
 
     def _stalled(self, sender: str, message: AveragingStalled, confirmed: list[str]) -> LeaderPhase:
-        """Without anybody `confirmed`, the stall counts against the sender."""
+        """Break the average off, and blame the `confirmed` members for the stall, or the sender if there are none."""
         context = self._context
         slot = self._slot
         if worst := slot.averaging.stalled(sender, replace(message, missing=tuple(confirmed)), slot.planner.lateness):

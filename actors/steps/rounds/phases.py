@@ -64,7 +64,7 @@ class Phase:
         return self.name
 
     def consider_soon(self) -> LeaderPhase:
-        """The same, for changes of which there may be many."""
+        """Do what `consider` does, for frequent changes. A subclass may wait, and handle a burst of them at once."""
         return self.consider()
 
     def requested(self) -> LeaderPhase:

@@ -1,4 +1,12 @@
-"""One averaging round at one replica: export the gradient, reduce it with the others, keep the result."""
+"""One replica's side of averaging: export the gradient, all-reduce it with the other replicas, and keep the result.
+
+The flat gradient is cut into *chunks*. A *slice* is one message of the all-reduce: a replica's values for a chunk, or
+the chunk's sum. `AllReduce` does the arithmetic, and `PartRules` has what differs between kinds of round. This file
+adds the leader's orders, the timeouts, and slices that arrive early.
+
+Over slow links an average takes long, so it need not start from zero after a loss. The leader then names an `Attempt`,
+and the next attempt keeps the leading chunks that are already *final*.
+"""
 
 from __future__ import annotations
 
@@ -36,13 +44,13 @@ from actors.steps.shared.stage_assignment import may_hold
 from actors.steps.shared.step_state import StepContext
 
 MAX_EARLY = MAX_WINDOW
-"""Slices that are kept of rounds that have not begun here."""
+"""The most slices that are kept for rounds that have not begun here."""
 
 MAX_AT_ONCE = 8
-"""Chunks of a round that are begun, and slices that came early and are added, in one event. Each takes up to 2 ms. More
-of them delay this process's answers to others; fewer prolong the round."""
+"""The most chunks to begin, and early slices to add, in one event. Each takes up to 2 ms. More of them delay this
+process's answers to others; fewer prolong the round."""
 MAX_ROUNDED_AT_ONCE = 2
-"""The same for chunks that are quantised to 8 bits or fewer, which take four times as long."""
+"""Replaces `MAX_AT_ONCE` for chunks that are quantised to 8 bits or fewer, which take four times as long."""
 
 MAX_SLICE_S = 16.0
 """A round whose slices take longer than this for 1 MiB of the vector gets no more time than the leader's timeout."""
@@ -93,6 +101,8 @@ class ReplicaRound(Part):
         self.order: StartAveraging | None = None
         self._reduce: AllReduce | None = None
         self._reorder_buffer: list[tuple[str, GradientSlice, Any]] = []
+        """Slices that cannot be added yet, because their round or its gradient is not here: sender, message and values.
+        """
         # Slices of the round that have arrived, when it began here, and when the leader last heard of its progress.
         self._slices = 0
         self._exported_at = 0.0
@@ -102,6 +112,7 @@ class ReplicaRound(Part):
         self._sums: dict[int, SignedSum] = {}
         """Chunk -> its signed sum, in a signed round."""
         self._exports = 0
+        """The number of the newest request to export the gradient."""
         self._rounding: PartRounding | None = None
         """What the newest export may have rounded."""
         self._kept = False
@@ -109,17 +120,19 @@ class ReplicaRound(Part):
         self._attempt: Attempt | None = None
         """The newest attempt of the step, also after it has ended."""
         self._culprits: tuple[str, ...] = ()
-        """Those who have spoilt it. The leader hears of that only while its order is the newest."""
+        """The replicas that have spoilt that attempt. The leader hears of them only while its order is the newest."""
         self._follows_attempt = False
         self._is_attempt_done = False
         self._final: tuple[Chunk, ...] = ()
-        """Its first chunks, while no all-reduce has them."""
+        """The attempt's final chunks, kept here between one all-reduce and the next."""
         self._cut_for = 0
-        """The number of replicas for which its chunks are cut."""
+        """The number of replicas for which the chunks were cut. A resumed attempt keeps it, so that its chunks still
+        fit."""
         self._advanced_at = 0.0
         self._rounds: dict[str, CompletedAverage] = {}
         """Digest -> complete averages of the step, the newest last."""
         self._only_codes: set[str] = set()
+        """The digests of averages that are kept only in their quantised form. `known` decodes them on demand."""
 
     def use_in_exact_rounds(self, rules: PartRules) -> None:
         """Let an extension's rules take the place of `ExactPartRules`. Call it before the first event."""
@@ -128,7 +141,7 @@ class ReplicaRound(Part):
         self._rules = self._all_rules[self._kinds.current]
 
     def decided(self, change: DecisionChange) -> None:
-        """Stop the round, unless it outlasts that. Averages of the step are kept until the decided one is applied."""
+        """Stop the round, unless its attempt outlasts the decision. Averages stay until the decided one is applied."""
         if change.ends_work or change.stage_changed or self._attempt is None:
             self.abandon()
         if change.rolled_back:
@@ -140,10 +153,10 @@ class ReplicaRound(Part):
     def slot_begun(self) -> None:
         """Forget earlier steps. Slices of the next round may be here already."""
         self._rounds = {digest: done for digest, done in self._rounds.items() if done.step >= self._context.step}
-        self._reorder_buffer = [one for one in self._reorder_buffer if one[1].step_id >= self._context.step_id]
+        self._reorder_buffer = [early for early in self._reorder_buffer if early[1].step_id >= self._context.step_id]
 
     def shards_lost(self) -> None:
-        """The averages cannot be applied here."""
+        """Drop the round and all averages, since the shards that would apply them are gone."""
         self.abandon()
         self._rounds.clear()
         self._rules.shards_lost()
@@ -191,7 +204,7 @@ class ReplicaRound(Part):
 
     @property
     def probed_by(self) -> tuple[str, ...]:
-        """For `ReadyToCommit`."""
+        """The value of `ReadyToCommit.probed_by` for this round."""
         return self._rules.probed_by
 
     def sketches(self, order: StartAveraging, digest: str) -> tuple[tuple[float, ...], ...]:
@@ -205,7 +218,7 @@ class ReplicaRound(Part):
         return sketches
 
     def stop(self) -> None:
-        """Stop the round. The first chunks of an attempt stay."""
+        """Stop the round, but keep the final chunks of its attempt for the next one."""
         if self._reduce is not None:
             self._final = self._reduce.final if self._final_count else ()
         self._context.timeouts.cancel(("export",))
@@ -226,7 +239,7 @@ class ReplicaRound(Part):
         self._final = ()
 
     def interrupt(self) -> None:
-        """Another order has come, which only an attempt outlasts."""
+        """Stop the round because a newer order has come, unless it is an `Attempt`, which outlasts orders."""
         if self._attempt is None:
             self.stop()
 
@@ -253,6 +266,7 @@ class ReplicaRound(Part):
 
     def _go_on(self, order: StartAveraging) -> None:
         """Follow an order that names the newest attempt again."""
+        # The attempt has ended here without a result, so the leader has to order a new one.
         if self.order is None and not self._is_attempt_done:
             self._report_stall(order, self._culprits)
             return
@@ -267,8 +281,8 @@ class ReplicaRound(Part):
             if self._culprits:
                 self.abandon()
         self.stop()
-        is_same_round = earlier is not None and earlier.length == attempt.length
-        self._final = self._final[: max(0, attempt.chunks)] if is_same_round else ()
+        has_same_steps = earlier is not None and earlier.length == attempt.length
+        self._final = self._final[: max(0, attempt.chunks)] if has_same_steps else ()
         return len(self._final) == attempt.chunks
 
     def _report_stall(self, order: StartAveraging, missing: tuple[str, ...]) -> None:
@@ -301,13 +315,17 @@ class ReplicaRound(Part):
         has_all = self._has_all_replicas(group)
         if has_all and all(member.peer_id in group for member in context.view.replicas(context.me.stage)):
             self._none_behind()
+        # If nobody else can need the gradient, it stays on the device, which saves copying it to the host.
         alone = has_all and len(group) == 1 and not order.signed and not self._final
         alone &= self._rules.lone_replica_keeps_gradient
         self._rounding = None if alone else self._rounding_of(order)
         context.out.append(ExportGradient(context.step, self._exports, alone, order.length, self._rounding))
 
     def _rounding_of(self, order: StartAveraging) -> PartRounding | None:
-        """Return what a card may round. It has the bytes of the compiled loops, which only large stages use."""
+        """Return how a GPU may quantise the gradient during the export; None if that is left to the host.
+
+        A GPU produces the bytes of the compiled format, which only large stages use.
+        """
         context = self._context
         layouts = context.setup.gradient_layouts
         stage = context.me.stage
@@ -324,7 +342,7 @@ class ReplicaRound(Part):
         context = self._context
         others = context.peers.reachable - context.view.peers  # members serve the stage that they are assigned to
         others.update(
-            context.peers.reachable.intersection(one.peer_id for one in context.view.replicas(context.me.stage))
+            context.peers.reachable.intersection(replica.peer_id for replica in context.view.replicas(context.me.stage))
         )
         return not any(may_hold(context, peer, context.me.stage) for peer in others.difference(group))
 
@@ -361,15 +379,15 @@ class ReplicaRound(Part):
         self._reported_at = context.now
         waiting = self._reorder_buffer
         self._reorder_buffer = []
-        for one in waiting:
-            if _order(one[1]) == self._number:
-                self._early.append(one)
+        for early in waiting:
+            if _order(early[1]) == self._number:
+                self._early.append(early)
             else:
-                self._take(*one)
+                self._take(*early)
         self._sum_more()
 
     def resumed(self, event: Resumed) -> None:
-        """Other events were handled: continue."""
+        """Continue the work that `_sum_more` has interrupted to let other events in."""
         if self._reduce is not None and (self._reduce.may_begin or self._early):
             self._sum_more()
 
@@ -396,12 +414,14 @@ class ReplicaRound(Part):
 
     def _advance(self, action: Callable[[], None]) -> None:
         """Do something that may finish a chunk, and begin the chunks for which that makes room."""
-        waits = self._reduce is not None and not (self._reduce.may_begin or self._early)  # else `resumed` follows
+        # If work was left over, a `Resumed` event is already on its way, and continues it.
+        was_blocked = self._reduce is not None and not (self._reduce.may_begin or self._early)
         action()
-        if waits and self._reduce is not None and self._reduce.may_begin:
+        if was_blocked and self._reduce is not None and self._reduce.may_begin:
             self._sum_more()
 
     def _offload(self, work: Callable[[], Any], then: Callable[[Any], None]) -> None:
+        """Run `work` in a thread, and pass its result to `then` in a later event."""
         self._context.out.append(self._context.offloads.start(self, work, partial(self._offload_done, then)))
 
     def _offload_done(self, then: Callable[[Any], None], result: object) -> None:
@@ -422,7 +442,10 @@ class ReplicaRound(Part):
         self._complete()
 
     def reports_progress(self) -> bool:
-        """Whether it is time to tell the leader that a long round advances; then the next time begins."""
+        """Whether to tell the leader now that a long round still advances, so that it goes on waiting.
+
+        It returns True at most once per `min_timeout_s`, and not for a round that is slower than `MAX_SLICE_S` allows.
+        """
         context = self._context
         reduce = self._reduce
         if reduce is None or reduce.complete or context.now < self._reported_at + context.setup.min_timeout_s:
@@ -448,7 +471,7 @@ class ReplicaRound(Part):
                 self._context.ignore("a slice too early")
 
     def _hash(self, message: GradientSlice, values: Chunk, then: Callable[[bytes], None]) -> None:
-        """Call `then` with the hash of a large slice that its sender signs, and at once with nothing for any other."""
+        """Call `then` with the hash of a large signed slice, from a thread's result. Others get `b""` at once."""
         assert self._reduce is not None
         if self._rules.is_signed(message, values) and self._reduce.offloads(message.chunk):
             self._offload(partial(digest_of, values), then)
@@ -477,7 +500,7 @@ class ReplicaRound(Part):
             self._complete()
 
     def _added(self, peer: str, message: GradientSlice, slices: list[SliceOut]) -> None:
-        """The all-reduce is done with a slice, from which these follow."""
+        """Send the `slices` that adding `message` has produced, and restart the timeout."""
         reduce = self._reduce
         assert reduce is not None
         if self._signs and message.phase is AllReducePhase.GATHER and message.chunk not in self._sums:
@@ -571,6 +594,7 @@ class ReplicaRound(Part):
         context.send(out.to, message, (out.values,))
 
     def _complete(self) -> None:
+        """End a spoilt round, or keep the average of a complete one. Do nothing while slices are missing."""
         reduce = self._reduce
         order = self.order
         if reduce is not None and reduce.spoilt_by:
@@ -584,8 +608,8 @@ class ReplicaRound(Part):
             return
         digest = reduce.digest
         sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
-        found = (digest, reduce.sum_of_squares, reduce.average, reduce.hashes)
-        self._remember(CompletedAverage(order.step, *found, self._cut_for, sums, codes=reduce.codes))
+        result = (digest, reduce.sum_of_squares, reduce.average, reduce.hashes)
+        self._remember(CompletedAverage(order.step, *result, self._cut_for, sums, codes=reduce.codes))
 
     def _remember(self, done: CompletedAverage) -> None:
         self._is_attempt_done = True
@@ -593,6 +617,7 @@ class ReplicaRound(Part):
         self._keep(replace(done, length=self.order.length))
 
     def _keep(self, done: CompletedAverage) -> None:
+        """Store an average as the newest one, and drop the oldest beyond `MAX_AVERAGES`."""
         self._rounds.pop(done.digest, None)
         self._only_codes.discard(done.digest)
         self._rounds[done.digest] = done

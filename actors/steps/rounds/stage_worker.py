@@ -50,7 +50,7 @@ class _Entry:
 
     message: Forward
     job: int = 0
-    """Number of its last job."""
+    """The number of its most recent job in the shards' queue."""
     loss: float = 0.0
     tokens: int = 0
     """The number of tokens in each row of the activation that was sent on."""
@@ -100,7 +100,7 @@ class StageWorker(Part):
         self.queue.given = lambda job: self._work.given(job)
 
     def decided(self, change: DecisionChange) -> None:
-        """In another step, forget the last one; in the same step, continue."""
+        """Start afresh if the decision begins or restarts a step. After any other decision, continue the work."""
         for work in self.helpers:
             work.decided(change)
         self._work = self._works[self.kinds.current]
@@ -133,7 +133,7 @@ class StageWorker(Part):
         self._context.out.append(Discard())
 
     def keep_only(self, work: Collection[int]) -> None:
-        """Discard everything unless it is just this work, since a part of it cannot be taken out."""
+        """Discard everything unless exactly `work` was counted, since subtracting a gradient is not exact."""
         if self.counted.keys() != set(work):
             self.reset()
 
@@ -249,29 +249,36 @@ class StageWorker(Part):
             self._work.after_result()
 
     def _take_result(self, event: Computed) -> None:
+        """Count a finished job's microbatch and send its result on, or handle a value that is not finite."""
         job = event.job
         self.attention_logit = max(self.attention_logit, event.attention_logit)
+        # With local steps, microbatches are numbered through the whole round, while a job has its index in one step.
         index = (job.step - self._context.step) * self._context.setup.num_microbatches + job.index
         entry = self._entries.get((job.purpose, index))
         loss = self._losses.pop(job.number, event.loss)
         plan = self._plans.pop(job.number, None)
         if event.not_finite is not None:
+            # A bad result may have entered the gradient sum, so all of that is discarded. A bad input was never added.
             if event.not_finite is NotFinite.RESULT and self.queue.counts(job.number):
                 self.reset()
                 self._context.everyone.glitched()
             elif entry is not None and entry.job == job.number:
                 self._refuse(entry.message, job.kind)
             return
-        new = job.kind in COUNTED and job.counts and self.queue.counts(job.number) and self._count(index, loss)
-        if new and event.tally.pairs:
+        is_newly_counted = (
+            job.kind in COUNTED and job.counts and self.queue.counts(job.number) and self._count(index, loss)
+        )
+        if is_newly_counted and event.tally.pairs:
             self.tally += event.tally
         if entry is not None and entry.job == job.number:
             if job.kind in COUNTED and job.counts:
                 self._passed[index] = entry.message.route.credited
             self._pass_on(entry.message, event, loss)
-        if new and SCHEDULES[self._context.setup.schedule].weights_apart:  # after the gradient of the input has left
+        if (
+            is_newly_counted and SCHEDULES[self._context.setup.schedule].weights_apart
+        ):  # after the gradient of the input has left
             self.queue.add(JobKind.WEIGHTS, index, Purpose.TRAIN, ())
-        if new and plan is not None:
+        if is_newly_counted and plan is not None:
             self.passes += zlib.crc32(f"{index}/{plan}".encode())
             self._work.after_count()
 
@@ -294,7 +301,7 @@ class StageWorker(Part):
 
     @property
     def inner_steps(self) -> int:
-        """How many this replica has taken in the round; for a result, how many came before its pass."""
+        """The number of inner steps that this replica has taken in the round; for a result, those before its pass."""
         return self._work.inner_steps
 
     def route_of(self, index: int) -> Route:
@@ -312,17 +319,18 @@ class StageWorker(Part):
     # What follows from it
 
     def _pass_on(self, message: Forward, event: Computed, loss: float) -> None:
+        """Send a result to the next stage, its gradient to the previous one, or its loss to the origin at the end."""
         context = self._context
         key = (message.purpose, message.index)
         stage = message.stage
         self._work.passing_on(message, event, loss)
         signed = self.watch.answered(message, event, loss, self.inner_steps)
         if event.job.kind is JobKind.FORWARD:
-            following = message.route.replicas[stage + 1]
-            context.send(following, replace(message, stage=stage + 1, signed=signed), event.tensors)
+            next_replica = message.route.replicas[stage + 1]
+            context.send(next_replica, replace(message, stage=stage + 1, signed=signed), event.tensors)
             if message.purpose is Purpose.TRAIN:
                 self._entries[key].tokens = tokens_sent(event.tensors)
-                self._await_gradient(message, following)
+                self._await_gradient(message, next_replica)
                 return
         elif stage == 0 or event.job.kind is JobKind.EVALUATE:
             done = (message.step_id, message.index, message.purpose, loss, message.route, event.tally)
@@ -368,7 +376,7 @@ class StageWorker(Part):
         return True
 
     def slowed_to(self, tokens_per_s: float) -> None:
-        """The leader estimates that this replica has become so slow; 0 says nothing."""
+        """Take the leader's estimate of this replica's reduced speed. 0 means that there is none."""
         self._work.slowed_to(tokens_per_s)
 
     def confirms(self, counted: Work) -> bool:
@@ -385,7 +393,7 @@ class StageWorker(Part):
         return seen_work(me.peer_id, me.stage, {index: self._passed[index] for index in self.counted})
 
     def credited_work(self, order: StartAveraging) -> Work | None:
-        """Return the same, as far as an order to average gives credit for it."""
+        """Return `seen_work`, as far as an order to average gives credit for it."""
         return self._work.credited_work(order)
 
     def measure(self) -> float:
