@@ -11,7 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.result_cache import ResultCache
-from orchestrator.config.loading import load
+from orchestrator.config.loading import as_settings, load
+from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.installation.import_path import ROOT
 
 HOME_CONFIG = ROOT / "cluster_configs" / "runs" / "mixed_homes.yaml"
@@ -40,6 +41,11 @@ def options(command: argparse.ArgumentParser) -> None:
     )
 
 
+def averaging_settings(config: RunConfig) -> list[str]:
+    """Return a config's section `averaging` as arguments, without what a run resolves."""
+    return [f"averaging.{name}={value}" for name, value in as_settings(config)["averaging"].items()]
+
+
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Return the figures."""
     if getattr(given, "replicas", False):
@@ -53,7 +59,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     scratch = replace(
         trainings.SCRATCH, settings=(*trainings.SCRATCH.settings, f"optimizer.beta2={home.optimizer.beta2}")
     )
-    settings = [f"averaging.{name}={value}" for name, value in vars(home.averaging).items()]
+    settings = averaging_settings(home)
     cache = ResultCache(given.folder)
     figures: dict[str, float] = {}
     for part, task in (("scratch", scratch), ("finetuning", trainings.FINETUNING)):
