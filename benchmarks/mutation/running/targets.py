@@ -35,7 +35,7 @@ AREAS = (
                     *_in("actors/transport", "security/vouchers", "relay/forwarding", "relay/request"))),
     Area("codecs", ("sharding/codecs/*.py",)),
     Area("planning", ("orchestrator/planning/*.py",),
-         _in("orchestrator/planning", "command", "text/*", "machines/this_machine")),
+         _in("orchestrator/planning", "commands/*", "text/*", "machines/this_machine")),
     Area("data", ("orchestrator/data/*.py",), _in("orchestrator/data/corpus", "hub", "standard_library")),
 )  # fmt: skip
 """Patterns as in `fnmatch`, where a star also matches `/`. The first area that matches counts."""
