@@ -8,7 +8,7 @@ from sharding.plan.layer_shares import LayerShares
 
 
 def seal_terms(spec: ParticipantSpec) -> SealTerms | None:
-    """Return the same for all participants of a run; None if it has no trustees."""
+    """Return the terms for sealing checkpoints, which are equal for all participants; None without trustees."""
     settings = spec.checkpoint
     if not settings.is_sealed:
         return None

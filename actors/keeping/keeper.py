@@ -36,7 +36,7 @@ ANNOUNCE_S = 60.0
 REPAIR_S = 600.0
 """A keeper is replaced when it has been away for this long. A reboot takes less."""
 NODE_REPAIR_S = 2.0
-"""The same on a Ray cluster, whose lost nodes do not come back, and whose links are fast."""
+"""Replaces `REPAIR_S` on a Ray cluster, whose lost nodes do not come back, and whose links are fast."""
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,9 @@ Prober._fail -> suspect -> (confirmations shorten the time) -> _expire -> _decla
 A broken link or an overdue microbatch starts a probe at once. Two rules prevent false deaths. Any gossip from a suspect
 restarts the time of its suspicion, and a member that was itself paused, or that misses answers, lengthens its own
 timeouts.
+
+A *verdict* is a signed statement that a member is dead. A member refutes a suspicion or a verdict by publishing its
+record with a higher *incarnation* number.
 """
 
 from __future__ import annotations
@@ -32,15 +35,15 @@ from actors.run_events.membership import MemberDied, MemberDoubted, MemberLeft, 
 _SILENT_SHARE = 0.75
 """A member that answered within this share of the suspicion cannot have been silent for all of it."""
 _SIGNERS = 6
-"""Members that sign, on average, that the subject of a wrong verdict answered them."""
+"""The average number of members that sign that the subject of a wrong verdict has answered them."""
 _WITNESSES = 2
-"""Such statements that are kept and passed on: one may be of the accuser."""
+"""The number of such statements that are kept and passed on. It is two because one may be the accuser's own."""
 _MIN_SHARE = 0.2
 """The smallest fraction of all members; below it, and below two, silent deaths count as separate failures."""
 
 
 class FailureDetector:
-    """Suspicions of other members, until they are refuted or end in a death.
+    """Keeps this member's suspicions of others, until each is refuted or ends in a death.
 
     Args:
         context: shared state.
@@ -59,7 +62,7 @@ class FailureDetector:
     # Timers
 
     def deadline(self) -> float:
-        """When `due` has to be called."""
+        """Return the time at which `due` has to be called next."""
         if self._next_at is None:
             self._next_at = min((self._due_at(each) for each in self._context.suspicions.values()), default=math.inf)
         return self._next_at
@@ -104,7 +107,7 @@ class FailureDetector:
     # Suspicion
 
     def suspect(self, subject: str, evidence: Evidence, hinted: bool) -> None:
-        """This member's own probe failed."""
+        """Suspect a member because this member's own probe of it has failed."""
         context = self._context
         if context.leaving or not context.table.is_live(subject):
             return
@@ -252,6 +255,7 @@ class FailureDetector:
         return context.now < self._merging_until.get(reporter, -math.inf)
 
     def _doubts(self, statement: FailureStatement) -> bool:
+        """Whether to distrust a report of a failure: its reporter is doubted, or a stranger accuses a non-stranger."""
         reporter = statement.reporter
         context = self._context
         known = context.table.records

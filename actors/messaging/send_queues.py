@@ -28,7 +28,7 @@ MAX_QUEUED = 8192
 """Messages in one queue; further ones are dropped, as on a lost link. Fewer lose messages on a slow link; more take
 memory."""
 MAX_QUEUED_BYTES = 1 << 30
-"""The same for the bytes of their tensors. A single message always fits."""
+"""The most bytes of tensors in one queue. A single message always fits."""
 SLOWEST_BYTES_PER_S = 1 << 16
 
 

@@ -52,7 +52,7 @@ class ParticipantParts:
     broken: Callable[[object, Exception], None]
     """Takes an event and the error that has left a state half changed while handling it. The process then restarts."""
     machine: str
-    """The same for participants on one machine; empty for one that shares nothing, as in a simulation."""
+    """A name that all participants on one machine have in common; empty if it shares nothing, as in a simulation."""
 
 
 @dataclass(frozen=True)

@@ -90,7 +90,7 @@ ROOM_TIMEOUT_S = 600.0
 """After this time without room for its shards, a participant gives up. With less time, a participant is lost to another
 program's short use of its GPU; with more, one that can never compute stays in the run for longer."""
 SUPERVISED_ROOM_TIMEOUT_S = 30.0
-"""The same for a participant whose driver then finds room elsewhere, or waits for it."""
+"""Replaces `ROOM_TIMEOUT_S` for a participant whose driver then finds room elsewhere, or waits for it."""
 _Listening = Callable[[ParticipantSpec, TcpTransport, Callable[[], StepProtocol | None]], None]
 _LISTENING: Hook[_Listening] = Hook("actors", "participant_hooks", "listening")
 """Called as soon as the transport listens. The function returns the step protocol once the run has begun here."""

@@ -13,7 +13,7 @@ MAX_ALONE_S = 60.0
 """A process that joins a run gives up after this time without any other participant: the run has ended without it. With
 less time it gives up while the others restart; with more, processes of ended runs stay longer."""
 MAX_ALONE_AT_HOME_S = 86_400.0
-"""The same for a participant with a ticket. Its own line may be down, and its user can end it."""
+"""Replaces `MAX_ALONE_S` for a participant with a ticket. Its own link may be down, and its user can end it."""
 MAX_WITHOUT_LEASE_S = 600.0
 """A process whose lease has ended keeps its events for this long. Ray ends a node without a head much earlier."""
 

@@ -17,7 +17,8 @@ from actors.run_events.participant import ProcessorsShort, ProcessorWait
 INTERVAL_S = 2.0
 """The seconds between two measurements. A shortage counts if two in a row show it."""
 IDLE_INTERVAL_S = 15.0
-"""The same while the processes use less than `IDLE_SHARE` of a core. A measurement reads a hundred files."""
+"""Replaces `INTERVAL_S` while the processes use less than `IDLE_SHARE` of a core. A measurement reads a hundred files.
+"""
 IDLE_SHARE = 0.03
 MIN_WAIT = 0.1
 """Share of the time. A process that hardly runs may wait longer than it runs, and still delay nobody."""

@@ -71,13 +71,14 @@ MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
 """Time for the run's participants to find each other, by network profile. With less, a run fails because one machine is
 slow to start; with more, a run that lacks a participant takes longer to say so."""
 MAX_QUEUE_S = 30 * 86_400.0
-"""The same for the sites of an invitation, each of which may wait in the queue of its scheduler."""
+"""Replaces `MAX_GATHER_S` for the sites of an invitation, each of which may wait in the queue of its scheduler."""
 MAX_DETAILS_WAIT_S = 2.0
-"""See `fetch_details`. With less, more participants of a site fetch the same; with more, progress is shown later."""
+"""The longest time that a participant lets others go first in `fetch_details`. With less, more participants of a site
+fetch the same; with more, progress is shown later."""
 MAX_DETAILS_AFTER_END_S = 9.0
-"""Then a report does without them, before the process ends."""
+"""This long after the run's end, the report stops waiting for missing details, because the process is about to end."""
 _FOREIGN_TRANSFERS = (TransferKind.FILE, TransferKind.TOKENIZER)
-"""Others send these in the step protocol's messages for chunks."""
+"""The transfers that use the step protocol's chunk messages, but belong to the keeper or to an extension."""
 _EXTENSIONS: Hook[Callable[[ParticipantParts], list[ParticipantExtension]]] = Hook(
     "actors", "participant_hooks", "extensions"
 )
@@ -188,7 +189,8 @@ class ParticipantRuntime:
             version=SOFTWARE,
         )
         self.extensions: list[ParticipantExtension] = []
-        """Those that the run's settings ask for. There are none yet while gossip reports a stored revocation."""
+        """The extensions that the run's settings ask for. The list exists this early because building `GossipDriver`
+        may already report a stored revocation."""
         self.gossip = GossipDriver(
             member,
             StatementSigner(spec.run_id, crypto, crypto.credential),
@@ -228,6 +230,7 @@ class ParticipantRuntime:
         )
 
     def _view_changed(self, peer_id: str, change: MemberChange) -> None:
+        """Pass a change in gossip's members on to the links, or fail if this participant's invitation is revoked."""
         if change is MemberChange.REVOKED:
             revoked = f"the owner of run {self.spec.run_id} has revoked the invitation of {self.spec.name}"
             is_stranger = MachineName.parse(self.spec.name) is not None
@@ -275,14 +278,16 @@ class ParticipantRuntime:
                     await self.gossip.changed.wait()
         except TimeoutError:
             if wait.needs_all:
-                lack = missing(self.gossip.core, layout.stages, layout.replicas, founders, layout.holders_of)
-                self.log.never_began(f"{self.spec.name} did not find all participants within {timeout_s:.0f} s: {lack}")
+                absent = missing(self.gossip.core, layout.stages, layout.replicas, founders, layout.holders_of)
+                self.log.never_began(
+                    f"{self.spec.name} did not find all participants within {timeout_s:.0f} s: {absent}"
+                )
                 return
         if self.log.ended_at is not None:
             return
         if needs_same_store(self.spec):
             await leave_mark(self.spec, self.transport.peer_id)
-        found = [(one.peer_id, one.name, one.stage) for one in first_members(self.gossip.core, founders)]
+        found = [(member.peer_id, member.name, member.stage) for member in first_members(self.gossip.core, founders)]
         members = listed if len(found) < len(listed) else found
         self._begin(tuple(Voter(peer_id, 0, name, stage) for peer_id, name, stage in members))
         if needs_same_store(self.spec) and self.protocol is not None:
@@ -394,6 +399,7 @@ class ParticipantRuntime:
                 extension.settled(self._steps.protocol.context)
 
     def _from_shards(self, event: events.Event) -> None:
+        """Pass an event of the shards to the protocol, after the keeper, gossip and admission have taken note of it."""
         if isinstance(event, events.PartSaved | events.StageFinalized) and self.keeping is not None:
             self.keeping.wake()
         if isinstance(event, events.StageFinalized) and self._checkpoints is not None:
@@ -413,7 +419,10 @@ class ParticipantRuntime:
             return self.spec.checkpoint.resumed is None
         context = self.protocol.context
         stage = self.spec.stage.index
-        others = {one.peer_id for one in context.view.replicas(stage)} - {context.me.peer_id, *context.peers.gone}
+        others = {replica.peer_id for replica in context.view.replicas(stage)} - {
+            context.me.peer_id,
+            *context.peers.gone,
+        }
         return context.step <= 0 and (stage == self._first_stage or not others)
 
     def _serve(self, stage: int) -> None:
@@ -578,10 +587,13 @@ class ParticipantRuntime:
         members = list(context.view.members)
         if mesh.participants and not (mesh.joins or mesh.hosted):
             members = [member for member in members if member.name in mesh.participants]
-        here = [member.peer_id for member in members if member.peer_id in context.peers.reachable]
+        candidates = [member.peer_id for member in members if member.peer_id in context.peers.reachable]
         guests = set(context.decision.tickets.values())
-        here = [peer for peer in here if peer not in guests] or here
-        return next(chain((peer for peer in here if has_store(context, peer)), here), "") == self.transport.peer_id
+        candidates = [peer for peer in candidates if peer not in guests] or candidates
+        return (
+            next(chain((peer for peer in candidates if has_store(context, peer)), candidates), "")
+            == self.transport.peer_id
+        )
 
     def fetch_details(self, era: int, step: int, *, among_others: bool = False) -> None:
         """Ask voters for what the records from a step on lack. A guest's report does without: guests may be thousands.
@@ -592,6 +604,7 @@ class ParticipantRuntime:
             return
         context = self._steps.protocol.context
         waits = among_others and self.log.ended_at is None
+        # The hash of the peer id staggers the participants without any message between them.
         turn_s = MAX_DETAILS_WAIT_S * zlib.crc32(context.me.peer_id.encode()) / 2**32 if waits else 0.0
         is_late = self.log.has_ended_for(MAX_DETAILS_AFTER_END_S)
         if is_late or context.me.peer_id in context.decision.tickets.values():
@@ -604,7 +617,7 @@ class ParticipantRuntime:
         core = self.gossip.core
         own = replace(core.record, ticket=self._crypto.ticket(self._crypto.credential))
         records = [record for record in (own, *(core.records[peer] for peer in core.live)) if record.ticket]
-        return [one for one in records if self.protocol and self.protocol.context.view.member(one.peer_id)]
+        return [record for record in records if self.protocol and self.protocol.context.view.member(record.peer_id)]
 
     def status(self) -> MeshStatus:
         """Return the state of the whole run as this participant sees it."""

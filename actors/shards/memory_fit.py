@@ -71,7 +71,7 @@ def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
 
 
 def holder_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool = False) -> MemoryEstimate:
-    """Return the same for a holder, which may have to compute a small stage, and keeps the newest averages."""
+    """Return the memory of a holder's shard, which may have to compute a small stage, and keeps the newest averages."""
     layout = dataclasses.replace(run.layout, replicas=max(2, run.layout.holders))
     in_flight = min(HOLDER_IN_FLIGHT, schedule_of(run.train).in_flight(layout.stages))
     train = dataclasses.replace(run.train, local_snapshot_interval=1, max_in_flight=in_flight)
@@ -90,7 +90,7 @@ def holder_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool = 
 
 
 def member_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool) -> MemoryEstimate:
-    """Return the same for the participant that would hold a stage with these settings."""
+    """Return the memory of each shard of a participant that would serve this stage with these settings."""
     duties = {"checkpoints": bool(run.checkpoint.url), "checks": run.consensus.check_share > 0}
     estimate = stage_memory(run, stage, on_gpu=on_gpu, **duties) if run.trains else None
     for add_memory in _ADD_MEMORY.all():

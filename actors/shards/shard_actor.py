@@ -252,7 +252,7 @@ class ShardActor:
         self._wait(train.microbatch_size * train.seq_len * schedule_of(train).cost(job.kind), began)
 
     def _wait(self, tokens: float, began: float) -> None:
-        """The same after as much work as a forward and backward pass of this many tokens."""
+        """Slow down as `_pace` does, after as much work as a forward and backward pass of this many tokens."""
         if (pace := self._spec.emulate.tokens_per_s) > 0:
             time.sleep(max(0.0, tokens / pace - (time.perf_counter() - began)))
         if (share := self._spec.limits.compute_share) < 1:

@@ -33,7 +33,7 @@ def inner_updates(
 def outer_updates(
     run: Sections, shapes: Mapping[str, Sequence[int]], ranks: LocalRanks, device: str
 ) -> WholeUpdates | None:
-    """Return the same for `averaging.outer_optimizer`, which computes on the CPU."""
+    """Return the updates of a custom `averaging.outer_optimizer`, which computes on the CPU; None if it is built in."""
     if not outer_traits(run.averaging).is_custom:
         return None
     return WholeUpdates(CustomOptimizer.outer(run.averaging), shapes, equal_bits=True, ranks=ranks, sends_from=device)

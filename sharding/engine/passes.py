@@ -1,6 +1,8 @@
-"""A microbatch in a stage: its passes, and what is kept of it until the step ends.
+"""Runs one microbatch through a stage, and keeps what its backward pass needs.
 
-Training, validation, calibration and checks have these parts in common.
+`StagePasses` decodes the input, tests it for values that are not finite, and calls the stage's module. Training,
+validation, calibration and checks all use it. `StepWork` records which microbatches are in flight and which are
+counted. The *room* is the GPU memory that is free for their activations.
 
 Legend: B batch, T tokens, D channels at a boundary.
 """
@@ -41,6 +43,7 @@ class StageInput:
     x: Tensor
     """Token ids on the first stage, and else the decoded activation."""
     message: Arrays
+    """The input as it came over the link, still encoded."""
     known: Known
     context: PassContext = NO_CONTEXT
     id: PassId | None = None
@@ -54,9 +57,9 @@ class Microbatch:
     y: Tensor
     known: Known
     received: Arrays
-    """The message with `x`."""
+    """The encoded message in which `x` came."""
     sent: Arrays = ()
-    """The message with `y`."""
+    """The encoded message in which `y` was sent."""
     context: PassContext = NO_CONTEXT
     id: PassId | None = None
     on_host: tuple[Tensor, ...] = ()
@@ -70,7 +73,7 @@ class StepWork:
     in_flight: dict[Key, Microbatch] = field(default_factory=dict)
     counted: set[Key] = field(default_factory=set)
     stepped: int = 0
-    """This many of the counted ones have gone into inner steps."""
+    """The number of counted microbatches that inner steps have already used."""
 
     @property
     def with_graphs(self) -> int:
@@ -79,7 +82,7 @@ class StepWork:
 
     @property
     def room_taken(self) -> int:
-        """The bytes of a card's room that the microbatches in flight have."""
+        """The bytes of GPU memory that the microbatches in flight occupy."""
         return sum(_room_taken(microbatch) for microbatch in self.in_flight.values())
 
     def drop_graphs(self) -> None:
@@ -107,15 +110,15 @@ class DeviceReads:
         self._waiting: list[tuple[Tensor, Callable[[float], None]]] = []
 
     def later(self, scalar: Tensor, take: Callable[[float], None]) -> None:
-        """Let `take` have the value with the next `now` or `flush`."""
+        """Queue a scalar. `take` is called with its value at the next `now` or `flush`."""
         self._waiting.append((scalar, take))
 
     def now(self, scalar: Tensor) -> float:
         """Return a value, and read all others with it."""
-        found: list[float] = []
-        self.later(scalar, found.append)
+        result: list[float] = []
+        self.later(scalar, result.append)
         self.flush()
-        return found[0]
+        return result[0]
 
     def flush(self) -> None:
         """Read the values that wait, if there are any."""
@@ -164,10 +167,9 @@ class StagePasses:
         """What `arriving` measures is read together with the test of the same tensor."""
         self.guard = FiniteGuard(self._on_all_ranks if world_size > 1 else bool)
         self.arriving: Callable[[Tensor, Codec | None, bool], None] = lambda x, codec, is_gradient: None
-        """A function that is shown each tensor that arrives, with the codec that has decoded it. Token ids have
-        none."""
+        """A hook that sees each arriving tensor, with the codec that has decoded it. Token ids have no codec."""
         self.leaving: Callable[[Tensor, bool], Tensor] = lambda x_BTD, is_gradient: x_BTD
-        """Returns what is sent in the place of an activation or a gradient."""
+        """A hook that can replace an activation or gradient before it is sent."""
 
     def receive(
         self, x: Array | Arrays, labels_BT: Array | None, coding: Coding, id: PassId | None = None
@@ -202,16 +204,17 @@ class StagePasses:
         return x_BTD
 
     def _has_finite_norm(self, x: Tensor) -> bool:
-        """One reduction, which also finds values so large that a codec or the next layer would overflow."""
+        """Test the norm. That is one reduction, and also finds values that would overflow in a codec or layer."""
         return math.isfinite(self.reads.now(torch.linalg.vector_norm(x.detach(), dtype=torch.float32)))
 
     def _on_all_ranks(self, holds: bool) -> bool:
+        """Whether a condition holds on every local rank. A collective call."""
         failures = torch.tensor(float(not holds), device=self.device)
         dist.all_reduce(failures)
         return not failures.item()
 
     def with_room(self, given: Given) -> Given:
-        """Return an input whose pass keeps as much as the card has room for. A collective call."""
+        """Return the input with a plan to keep as many activations as the GPU has room for. A collective call."""
         if self._room is None:
             return given
         keeping = self._room.keeping(given.x.shape[0] * given.x.shape[1])

@@ -142,7 +142,7 @@ class Head(ColumnParallelLinear):
         return self._logits(x_nD).log_softmax(1, dtype=torch.float32).gather(1, index_n1)
 
     def _with_gradient(self, x_nD: Tensor, index_n1: Tensor, is_held_n1: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the same, and the gradient of this rank's logits in the type of x, with that of the z-loss."""
+        """Return what `_chosen` does, and the gradient of this rank's logits in x's type, including the z-loss."""
         ones_n1 = is_held_n1.float()
         if self._group.size == 1:
             return self.kernels.loss(self._logits(x_nD), index_n1, ones_n1, self.z_loss)

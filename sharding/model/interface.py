@@ -37,7 +37,7 @@ class PassContext:
     positions: Tensor | None = None
     """The position of each token in its own text, [B, T]. None means that each row is a single text."""
     lengths: TextLengths = ()
-    """The same as the lengths of each row's texts, which attention needs without waiting for the device."""
+    """The lengths of each row's texts. They repeat `positions`, so that attention need not wait for the device."""
     is_distilled: bool = False
     """Whether the even rows are the base model's copies of the odd ones; see `sharding.packed_rows`."""
     probe: AttentionProbe | None = None

@@ -107,7 +107,7 @@ def rotated_heads(x_BTNH: Tensor, cos_TH: Tensor, sin_TH: Tensor) -> Tensor:
 
 
 def normed_rotated_heads(x_BTNH: Tensor, weight_H: Tensor, eps: float, cos_TH: Tensor, sin_TH: Tensor) -> Tensor:
-    """Return the same after the norm of each head."""
+    """Return queries or keys after the RMS norm of each head and the rotary embedding."""
     return rotated_heads(rms_norm(x_BTNH, weight_H, eps), cos_TH, sin_TH)
 
 

@@ -29,7 +29,7 @@ def growing_attention() -> AbstractContextManager[None]:
 
 
 class LayerCache:
-    """Of one attention layer. With tensor parallelism, it has this rank's heads."""
+    """The cached keys and values of one attention layer. With tensor parallelism, it has this rank's heads."""
 
     def __init__(self, window: int = 0) -> None:
         self.tokens = 0
@@ -52,7 +52,9 @@ class LayerCache:
 
 
 class KVCache:
-    """Of one batch of sequences of equal length. Each stage may have its own, with only its layers.
+    """The cached keys and values of one batch of sequences of equal length.
+
+    Each stage may have its own, with only its layers.
 
     With a `window`, each token of the built-in decoder attends only to this many tokens, itself included.
     """

@@ -32,7 +32,7 @@ class Scaling:
 
     @classmethod
     def of(cls, model: ModelConfig) -> Scaling | None:
-        """Return that of a model; None for one that starts from random values and has no scaling."""
+        """Return a model's RoPE scaling; None for one that starts from random values and has no scaling."""
         if not model.is_pretrained and model.rope_scaling == "none":
             return None
         bounds = (model.rope_low_freq_factor, model.rope_high_freq_factor)

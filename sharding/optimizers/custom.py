@@ -55,7 +55,7 @@ class CustomOptimizer:
 
     @classmethod
     def inner(cls, config: OptimizerConfig) -> CustomOptimizer:
-        """Return that of `optimizer.name`."""
+        """Return the custom optimizer that `optimizer.name` names."""
         if not config.lr:  # the groups' rates are relative to it, and `tessera set` may raise it later
             config = replace(config, lr=OptimizerConfig.lr)
         return cls(
@@ -71,7 +71,7 @@ class CustomOptimizer:
 
     @classmethod
     def outer(cls, averaging: AveragingConfig) -> CustomOptimizer:
-        """Return that of `averaging.outer_optimizer`."""
+        """Return the custom optimizer that `averaging.outer_optimizer` names."""
         return cls(
             kind="outer_optimizer",
             name=averaging.outer_optimizer,

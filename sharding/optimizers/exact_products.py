@@ -105,7 +105,7 @@ def _product_of_rows(a: Tensor, b: Tensor) -> Tensor:
 
 
 def precise_product(a: Tensor, b: Tensor) -> Tensor:
-    """Return the same with twice as many digits, from three exact products."""
+    """Return a @ b with twice as many digits as `exact_product`, from three exact products."""
     return precise_multiplier(b)(a)
 
 

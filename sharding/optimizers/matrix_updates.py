@@ -100,7 +100,7 @@ class MatrixUpdates:
             momentum.zero_()
 
     def own_momentum(self, name: str) -> Tensor:
-        """Return that of one of this rank's matrices. It is allocated on first use, which a holder may never make."""
+        """Return the momentum of one of this rank's matrices. It is allocated late, as a holder may never use it."""
         if name not in self._momenta:
             self._momenta[name] = self._empty(name).zero_()
         return self._momenta[name]

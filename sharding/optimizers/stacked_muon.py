@@ -29,7 +29,7 @@ def orthogonalized_stack(matrices: Tensor) -> Tensor:
 
 
 def orthogonalized_in_bf16(matrix: Tensor) -> Tensor:
-    """The same iteration on one fp32 matrix, with a card's tensor cores, as Muon's authors run it."""
+    """Run the Newton-Schulz iteration on one fp32 matrix in bf16, on a GPU's tensor cores, as Muon's authors do."""
     return orthogonalized_stack(matrix.bfloat16()[None])[0].contiguous().float()
 
 

@@ -144,7 +144,7 @@ class WholeUpdates:
         return (TEXT_ROOM + self._custom.state_size(name, self._shapes[name]),)
 
     def state(self, name: str) -> Tensor:
-        """Return that vector, on the CPU. A collective call.
+        """Return a parameter's optimizer state as one vector, on the CPU. A collective call.
 
         A state that cannot be packed is left out with a warning. Raises PartError instead if replicas must agree on it.
         """
@@ -152,7 +152,7 @@ class WholeUpdates:
         return self._from_its_rank(name, own, self.state_shape(name)).cpu()
 
     def own_state(self, name: str) -> Tensor:
-        """Return that vector for one of this rank's parameters, without sending it."""
+        """Return the state vector of one of this rank's parameters, without sending it."""
         (length,) = self.state_shape(name)
         saved = self._saved(name)
         if saved is None:

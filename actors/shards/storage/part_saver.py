@@ -234,7 +234,7 @@ class PartSaver:
             attempt.tensors.detach(folder=self.spill_folder)
 
     def detach_moments(self) -> None:
-        """Do the same before an inner step, which changes nothing else of a checkpoint."""
+        """Call `detach` before an inner step, if moments are being saved. It changes nothing else of a checkpoint."""
         if self._has_moments:
             self.detach()
 

@@ -99,7 +99,7 @@ class StateSaver:
         self._joint: dict[ExportState | SaveSnapshot, Future[None]] = {}
         """The files that several ranks are writing."""
         self._views: dict[ExportState, list[Any]] = {}
-        """Those of the states that will be provided from memory."""
+        """The tensors of the states that will be provided from memory."""
         self._unshared: object = None
         """Keeps the copy of the small tensors of the newest of them."""
         if rank == 0 and spec.folder:  # shards that were replaced during a save have left a file of the stage's size

@@ -44,7 +44,7 @@ T = TypeVar("T")
 WINDOW = 32
 MAX_WINDOW = 4096
 RESUMABLE_SHARE = 4
-"""A round that may be resumed has a window this many times smaller. Each loss wastes what is under way, and a slow
+"""The window of a round that may be resumed is smaller by this factor. Each loss wastes what is under way, and a slow
 uplink has to send that before the next round times out."""
 
 
@@ -102,11 +102,11 @@ class AllReduce:
         me: own identity, one of `group`.
         values: own flat gradient, shape [N].
         in_place: the average is written over `values`, which otherwise are only read.
-        format_: of the chunks; by default exact.
-        key: of the rounding; another one in each step, so that errors do not repeat.
+        format_: how chunks are cut and encoded; by default they are exact.
+        key: seeds the rounding. Each step has another one, so that errors do not repeat.
         weights: decide how many chunks each replica owns, and do not weight gradients. By default they are equal.
         signed: each chunk needs an owner that signs its sum, so two replicas do not swap.
-        grid: through which chunks pass; then `weights` do not count.
+        grid: the tree along which chunks are added in a large stage. With one, `weights` are ignored.
         final: the first chunks, as an earlier round has finished them at all replicas. Only the others are averaged.
         resumable: a later round may keep the first chunks of this one.
     """
@@ -142,12 +142,12 @@ class AllReduce:
         self.spoilt_by = ""
         """A replica whose values are not finite, although those of this one are: the average is of no use."""
         self.rounded: dict[int, Chunk] = {}
-        """Chunks of the own values that a card has rounded already, with `key`."""
+        """The chunks of the own values that a GPU has already rounded, with `key`."""
         self.smallest_offloaded = math.inf
         """The tasks of chunks with this many elements wait in `take_tasks`. All others are run at once."""
         self._tasks: list[ChunkTask] = []
         self.begun = 0
-        """Chunks whose own values were handed out."""
+        """The number of chunks whose own values were handed out."""
         window = max(1, WINDOW // RESUMABLE_SHARE) if resumable else WINDOW
         self._window = min(MAX_WINDOW, window * (grid.sides[0] if grid else len(self._group)))
         self._begun_by_others = 0
@@ -181,8 +181,11 @@ class AllReduce:
         return max(0, min(self.chunks, end) - self.begun)
 
     def start(self, first: int = 0, stop: int | None = None) -> list[SliceOut]:
-        """Return own slices for the owners of chunks first .. stop - 1, and add those of own chunks. By default of all
-        chunks; a caller that begins with some of them calls again for the others."""
+        """Begin the chunks first .. stop - 1, by default all, and return the slices to send.
+
+        This replica's values go to each chunk's owner, or are added here if it owns the chunk. A caller that begins
+        only some chunks calls again for the others.
+        """
         out: list[SliceOut] = []
         stop = self.chunks if stop is None else min(stop, self.chunks)
         self.begun = max(self.begun, stop)
@@ -221,8 +224,7 @@ class AllReduce:
         return self._swaps or not role.terms
 
     def receive(self, sender: str, phase: AllReducePhase, chunk: int, values: Chunk) -> list[SliceOut]:
-        """Take a slice from another replica; return the slices that follow from it. A slice that does not fit changes
-        nothing."""
+        """Take a slice from another replica, and return the slices to send. One that does not fit is ignored."""
         if sender not in self._group or not self.resumed_at <= chunk < self.chunks or chunk in self._summed:
             return []
         if sender == self._me or not self._format.fits(chunk, values):
@@ -274,7 +276,7 @@ class AllReduce:
 
     @property
     def final(self) -> tuple[Chunk, ...]:
-        """These chunks, as they have travelled."""
+        """The first `final_count` chunks as they were sent, for a later round to resume with."""
         return tuple(self._earlier.get(chunk, self._result(chunk)) for chunk in range(self.final_count))
 
     def _result(self, chunk: int) -> Chunk:
@@ -292,12 +294,12 @@ class AllReduce:
 
     @property
     def digest(self) -> str:
-        """By which a decision names the complete average."""
+        """The hash by which a decision names the complete average."""
         return average_digest(self.hashes)
 
     @property
     def sum_of_squares(self) -> float:
-        """Of the complete average, in float64."""
+        """The sum of the squares of the complete average, in float64."""
         return math.fsum(self._squares[chunk] for chunk in range(self.chunks))
 
     def result(self, chunk: int) -> SignedSum | None:
@@ -322,29 +324,30 @@ class AllReduce:
         In a grid, only the oldest chunks count: others may not have begun the newest, as their windows are stuck, too.
         """
         grid = self._grid
-        found = dict[int, set[str]]()
+        awaited = dict[int, set[str]]()
         chunks = [chunk for chunk in range(self.begun) if chunk not in self._digests]
         for chunk in chunks:
             role = self._role(chunk)
             adds = bool(role.terms) and chunk not in self._passed_on
             peers = set(role.terms) - self._parts.get(chunk, {}).keys() if adds else {role.parent}
             if grid is None:
-                found.setdefault(0 if adds else 1, set()).update(peers)
+                awaited.setdefault(0 if adds else 1, set()).update(peers)
             elif chunk >= chunks[0] + self._window // 2:
                 break
             elif adds:
                 for place, level in grid.children(self._place, chunk).items():
                     if self._group[place] in peers:
-                        found.setdefault(level, set()).add(self._group[place])
+                        awaited.setdefault(level, set()).add(self._group[place])
             elif parent := grid.parent(self._place, chunk):
-                found.setdefault(2 * len(grid.sides) - 1 - parent[0], set()).update(peers)
-        return found
+                awaited.setdefault(2 * len(grid.sides) - 1 - parent[0], set()).update(peers)
+        return awaited
 
     def owner(self, chunk: int) -> str:
         """Return the replica that makes the final sum of a chunk."""
         return owner_of(chunk, self._group, self._weights, self._grid)
 
     def _role(self, chunk: int) -> ChunkRole:
+        """Return what this replica does with a chunk: whose parts it adds, and where it sends the result."""
         group = self._group
         grid = self._grid
         if grid is None:
@@ -361,6 +364,7 @@ class AllReduce:
         return AllReducePhase.PARTIAL if parent and parent[0] else AllReducePhase.SCATTER
 
     def _add(self, chunk: int, role: ChunkRole, sender: str, values: Chunk) -> list[SliceOut]:
+        """Keep one replica's part of a chunk. Add the parts once all are here, so that their order is fixed."""
         parts = self._parts.setdefault(chunk, {})
         parts.setdefault(sender, values)
         if len(parts) < len(role.terms):
@@ -377,7 +381,7 @@ class AllReduce:
 
         if role.parent:
             self._passed_on.add(chunk)
-            return self._run(chunk, add_for_parent, lambda found: self._pass_on(chunk, role, parts, *found))
+            return self._run(chunk, add_for_parent, lambda added: self._pass_on(chunk, role, parts, *added))
         self._summed.add(chunk)
         return self._run(chunk, lambda: self._store(chunk, add()), partial(self._added, chunk, role, parts))
 
@@ -396,6 +400,7 @@ class AllReduce:
         return []
 
     def _blame_largest(self, chunk: int, role: ChunkRole, parts: dict[str, Chunk]) -> None:
+        """A sum is not finite although the own values are. Blame the replica whose part has the largest value."""
         others = [peer for peer in role.terms if peer != self._me]
         self.spoilt_by = max(others, key=lambda peer: _largest(self._format.values(chunk, parts[peer])))
 
@@ -418,16 +423,16 @@ class AllReduce:
 
     def _store(self, chunk: int, result: Chunk) -> _StoredSum:
         """Measure and hash the sum of a chunk while it is in the cache, and put it into the average if it is finite."""
-        place = self.average[self._format.span(chunk)]
-        # That saves a copy.
-        is_written = isinstance(self._format, RoundedFormat) and self._format.write_if_finite(chunk, result, place)
-        values = place if is_written else self._format.values(chunk, result)
+        target = self.average[self._format.span(chunk)]
+        # Decoding straight into the average saves a copy.
+        is_written = isinstance(self._format, RoundedFormat) and self._format.write_if_finite(chunk, result, target)
+        values = target if is_written else self._format.values(chunk, result)
         with np.errstate(invalid="ignore"):
             squares = squares_of(self._format, values)
         code = result.copy() if self._format.rounds else None  # a link is not read while many of its messages are kept
         stored = _StoredSum(digest(result), squares, code, None if math.isfinite(squares) else values)
         if stored.unwritten is None and not is_written:
-            place[:] = values
+            target[:] = values
         return stored
 
     def _finish(self, chunk: int, stored: _StoredSum) -> bool:

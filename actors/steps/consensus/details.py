@@ -72,7 +72,7 @@ def summary(record: CommitRecord) -> CommitRecord:
 
 
 class KeptDetails:
-    """Those of the last commits of a large run, for participants that keep the report."""
+    """Keeps the details of a large run's last commits, for participants that write the report."""
 
     def __init__(self) -> None:
         self._packed: dict[int, bytes] = {}

@@ -129,7 +129,8 @@ class RouteTable:
     losses: tuple[float, ...] = ()
     """With local steps, the losses of the round's steps that were complete when the plan was made."""
     validated: tuple[float, ...] = ()
-    """The same of the round's validation. It cannot be repeated later, when replicas have other weights."""
+    """With local steps, the losses of the round's validation. It cannot be repeated once replicas have other weights.
+    """
     first: int = -1
     """A training microbatch that tells the plan's step, if these are only a member's rows, or those of repeats."""
     validates: bool = False

@@ -42,7 +42,7 @@ class JoinerCheck(Part):
             self._joiners.clear()
 
     def peer_forgotten(self, peer: str) -> None:
-        """It asks again if it returns."""
+        """Drop a joiner's request. It asks again if it returns."""
         self._joiners.pop(peer, None)
 
     @on_message(AdmissionRequest)
@@ -60,7 +60,7 @@ class JoinerCheck(Part):
             self.parameters_ready()
 
     def parameters_hashed(self) -> None:
-        """Joiners may have waited for it."""
+        """Compare the joiners that have been waiting for this replica's hash."""
         self.parameters_ready()
 
     def parameters_ready(self) -> None:

@@ -313,7 +313,7 @@ ABSENT_TIMEOUTS = 6.0
 """Time that a voter has to appear in the mesh, in shortest timeouts. With less, machines that restart more slowly than
 the others lose their vote; with more, the run waits longer for those that never return."""
 HOSTED_TIMEOUTS = 1.0
-"""The same in a hosted run, where a voter that is absent is probably off for hours."""
+"""Replaces `ABSENT_TIMEOUTS` in a club's run, where a voter that is absent is probably off for hours."""
 
 
 class AbsentVoters(Part):

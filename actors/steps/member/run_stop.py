@@ -52,7 +52,7 @@ class RunStop(Part):
         self._askers: dict[str, float] = {}
         """Members that a user has asked -> when they last said so."""
         self._words: dict[str, tuple[Stopping, float]] = {}
-        """The same -> what they last said, and when."""
+        """Members that a user has asked -> what they last said, and when."""
         self._unheard = 0
         """Announcements in a row that too few others have made, too."""
         self._commit: int | None = None

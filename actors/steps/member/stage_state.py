@@ -1,4 +1,4 @@
-"""What the shards hold, and how decided updates get into them."""
+"""Tracks which commit this participant's shards hold, and applies each decided update to them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ from actors.steps.shared.step_state import PendingUpdate, StepContext
 
 
 class StageState(Part):
-    """Parameters of one stage, from the time that its shards are built.
+    """Keeps the parameters in the shards at the run's newest commit.
+
+    When a commit is decided, it lets the shards apply the average that the decision names. If they lack the commit
+    before it, or the average is not here, it discards their work, and `StateFetcher` catches up. It also replaces
+    shards that do not answer, or that hold a commit which a rollback has given up.
 
     Args:
         context: shared state; `context.held` is written here.
@@ -57,7 +61,7 @@ class StageState(Part):
 
     @on_event(events.ShardsReady)
     def shards_ready(self, event: events.ShardsReady) -> None:
-        """The shards are built, mostly with the values of commit 0."""
+        """The shards are built. Unless the run resumes, initial values make them hold commit 0."""
         context = self._context
         context.held.built = True
         context.held.data_ok = event.data_ok
@@ -124,14 +128,14 @@ class StageState(Part):
     def _is_only_holder(self) -> bool:
         """Whether no other replica holds what the step needs of this stage."""
         context = self._context
-        mine = context.held.commit if context.held.applying is None else context.held.applying.commit
+        own_commit = context.held.commit if context.held.applying is None else context.held.applying.commit
         others = set(context.plan.workers) | set(context.decision.holders)
         replicas = [
             m.peer_id for m in context.view.replicas(context.me.stage) if m.peer_id in others & context.peers.reachable
         ]
         if is_trusted_source(context, context.me.peer_id):
             replicas = [peer for peer in replicas if is_trusted_source(context, peer)]
-        return mine >= context.step and replicas in ([], [context.me.peer_id])
+        return own_commit >= context.step and replicas in ([], [context.me.peer_id])
 
     # Decisions
 
@@ -171,18 +175,18 @@ class StageState(Part):
         context = self._context
         held = self._context.held
         done = self._averaging.known(decision.averages.get(context.me.stage, ""))
-        before = known.step
-        factor = decision.clip_factor
-        learns = decision.codec_learns
-        length = decision.step - before
-        if held.applying is None and held.commit == before and done is not None and done.length == length:
+        step = known.step
+        clip_factor = decision.clip_factor
+        codec_learns = decision.codec_learns
+        length = decision.step - step
+        if held.applying is None and held.commit == step and done is not None and done.length == length:
             self._provider.before_update()
             done.exchange_sums()
-            update = (decision.step, done.average, factor, done.hashes, done.replicas)
-            held.applying = PendingUpdate(*update, length=length, codec_learns=learns, codes=done.codes)
-            text = f"step {before}: the shards of {context.me.name} did not apply the update"
+            update = (decision.step, done.average, clip_factor, done.hashes, done.replicas)
+            held.applying = PendingUpdate(*update, length=length, codec_learns=codec_learns, codes=done.codes)
+            text = f"step {step}: the shards of {context.me.name} did not apply the update"
             context.timeouts.start(context.now, ("apply",), "apply", text)
-            context.out.append(effects.ApplyUpdate(before, done.average, factor, length, learns))
+            context.out.append(effects.ApplyUpdate(step, done.average, clip_factor, length, codec_learns))
         elif held.applying is None and held.built:
             context.out.append(effects.Discard())
 
@@ -207,7 +211,7 @@ class StageState(Part):
         context.held.applied = None
 
     def parameters_ready(self) -> None:
-        """Another replica may have come since the last update."""
+        """Request the parameters' hash if it is now needed, as another replica may have come since the last update."""
         request_missing_hash(self._context)
 
     @on_event(events.ParametersHashed)

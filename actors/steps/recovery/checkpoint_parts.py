@@ -27,7 +27,7 @@ class CheckpointProgress:
     asked: set[int] = field(default_factory=set)
     """Parts that this participant's shards write."""
     waiting: set[int] = field(default_factory=set)
-    """Those of them that begin only when the shards have written their part of an earlier checkpoint."""
+    """The parts in `asked` that begin only when the shards have written their part of an earlier checkpoint."""
     mine: dict[int, bytes] = field(default_factory=dict)
     """Parts that they have written -> receipt."""
     parts: dict[int, bytes] = field(default_factory=dict)

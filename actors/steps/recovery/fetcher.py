@@ -77,20 +77,20 @@ class StateFetcher(Part):
         self.gradient_length = 0
         self._asking = False
         self._asked = 0
-        """Requests since the parameters were last complete."""
+        """The number of requests since the parameters were last complete."""
         self._asked_only_holders = False
         self._outrun = False
-        """The user was told that steps come faster than they are fetched."""
+        """Whether the user was told that steps come faster than they are fetched."""
         self._bad: set[str] = set()
-        """Providers of something damaged, until the state is complete."""
+        """The providers that have sent something damaged. They are avoided until the state is complete."""
         self._unconfirmed: dict[str, deque[StateOffer]] = {}
         """Contributor that was asked -> its newest offers that no founder has made yet."""
         self._transfers = Transfers()
         self._busy: ChunkFetch | None = None
-        """What is on its way into the shards."""
+        """The state or average that the shards are loading or applying now."""
 
     def shards_ready(self, event: ShardsReady) -> None:
-        """States and averages have these lengths."""
+        """Note the lengths of a state and of an average, against which offers are checked."""
         self.state_length = event.state_length
         self.gradient_length = event.gradient_length
         self._weights.shards_ready(event)
@@ -98,11 +98,11 @@ class StateFetcher(Part):
     # Asking
 
     def peer_up(self, peer: str) -> None:
-        """It may provide what is missing here."""
+        """Ask for what is missing, since the new peer may be a replica that has it."""
         self.seek()
 
     def parameters_missing(self) -> None:
-        """Fetch them."""
+        """Begin to fetch the parameters."""
         self.seek()
 
     def seek(self) -> None:
@@ -114,25 +114,26 @@ class StateFetcher(Part):
             self._ask()
 
     def _here(self) -> bool:
+        """Whether the step's parameters are in the shards, or on their way without a fetch."""
         context = self._context
         return context.ready or context.held.restoring or context.held.applying is not None
 
     def _ask(self) -> None:
         """Ask all replicas of this stage; in a large mesh a few, and others the next time."""
         context = self._context
-        able = self._able()
-        holders = [peer for peer in able if context.is_holder(peer)]
+        providers = self._able()
+        holders = [peer for peer in providers if context.is_holder(peer)]
         # Only holders keep more than the newest average. All others would export their whole state in vain.
         held = context.held.commit
         has_missed_several = 0 < held < context.step and held + context.setup.rounds.length(held) < context.step
         self._asked_only_holders = bool(holders) and has_missed_several and not self._asked
         if self._asked_only_holders:
-            able = holders
+            providers = holders
         elif context.is_large:
-            count = max(MAX_PROVIDERS, min(LARGE_STAGE_PROVIDERS, len(able) // REPLICAS_A_PROVIDER))
-            always = self._always_asked(able)
-            able = always + context.some_of([peer for peer in able if peer not in always], count, self._asked)
-        if not able:
+            count = max(MAX_PROVIDERS, min(LARGE_STAGE_PROVIDERS, len(providers) // REPLICAS_A_PROVIDER))
+            always = self._always_asked(providers)
+            providers = always + context.some_of([peer for peer in providers if peer not in always], count, self._asked)
+        if not providers:
             context.timeouts.after(context.now, ("catchup",), context.setup.heartbeat_s, "")
             return
         self._asking = True
@@ -141,10 +142,12 @@ class StateFetcher(Part):
             REQUEST_HEARTBEATS * context.setup.heartbeat_s * 2.0 ** min(self._asked, 32),
         )
         self._asked += 1
-        text = f"{context.me.name} asked {context.names(able)} for commit {context.step} and got nothing"
+        text = f"{context.me.name} asked {context.names(providers)} for commit {context.step} and got nothing"
         context.timeouts.after(context.now, ("catchup",), seconds, text)
-        self._unconfirmed = {peer: deque(maxlen=MAX_AHEAD) for peer in able if not is_trusted_source(context, peer)}
-        for peer in able:
+        self._unconfirmed = {
+            peer: deque(maxlen=MAX_AHEAD) for peer in providers if not is_trusted_source(context, peer)
+        }
+        for peer in providers:
             context.send(peer, StateRequest(context.held.commit, self._oldest_useful()))
 
     def _always_asked(self, able: Sequence[str]) -> list[str]:
@@ -163,7 +166,7 @@ class StateFetcher(Part):
         return self._context.step if state is None else state.offer.commit
 
     def _able(self) -> list[str]:
-        """Replicas to ask. Those that sent something damaged are left out as long as there are others."""
+        """Return the replicas to ask. Those that sent something damaged are left out as long as there are others."""
         context = self._context
         replicas = [member.peer_id for member in context.view.replicas(context.me.stage)]
         able = [peer for peer in replicas if peer in context.peers.reachable and peer != context.me.peer_id]
@@ -183,7 +186,7 @@ class StateFetcher(Part):
         self._next()
 
     def peer_lost(self, peer: str) -> None:
-        """It provides nothing any more."""
+        """Stop fetching from a lost peer, and ask again if no provider is left."""
         self._transfers.without(peer)
         if self._asking and not self._transfers.provided:
             self._asking = False
@@ -223,7 +226,7 @@ class StateFetcher(Part):
         self._next()
 
     def _offer_of_contributor(self, peer: str, offer: StateOffer) -> None:
-        """It never begins a transfer, so its offer waits for a founder's."""
+        """Use a contributor's offer only once a founder has offered the same, since its hashes are not trusted."""
         if (fetch := self._transfers.find(offer.part, offer.commit)) is not None:
             self._join_in(fetch, peer, offer)
             self._next()
@@ -240,6 +243,7 @@ class StateFetcher(Part):
                     self._join_in(fetch, peer, offer)
 
     def _offer_state(self, peer: str, offer: StateOffer, chunking: Chunking) -> None:
+        """Begin to fetch an offered state, or add its provider to the fetch under way."""
         current = self._transfers.state
         if self._busy is not None or self._replays():
             return
@@ -272,7 +276,7 @@ class StateFetcher(Part):
 
     @on_message(ChunkUnavailable)
     def chunk_unavailable(self, peer: str, message: ChunkUnavailable) -> None:
-        """A replica does not provide it any more."""
+        """A replica has withdrawn its offer. Begin again if nobody else provides what is needed."""
         if (fetch := self._transfers.find(message.part, message.commit)) is not None:
             fetch.without(peer)
         is_cut_off = fetch is not None and fetch is self._transfers.state and not fetch.providers
@@ -299,7 +303,10 @@ class StateFetcher(Part):
             context.out.append(StoreChunk(message.commit, message.chunk, fetch.chunk_size, digest, values, peer))
 
     def _write(self, peer: str, fetch: AverageFetch, chunk: int, values: Chunk) -> None:
-        """Only one thread writes a chunk, so that none is left when the average is applied."""
+        """Check and copy a chunk of an average, in a thread if it is large.
+
+        Further copies of that chunk wait, so that no thread still writes to the average when it is applied.
+        """
         if chunk in fetch.writing:
             fetch.writing[chunk][peer] = values
             return
@@ -377,13 +384,13 @@ class StateFetcher(Part):
             context.send(provider, request)
         if self._busy is not None or context.held.applying is not None:
             return
-        following = self._transfers.following(context.held.commit)
+        next_average = self._transfers.following(context.held.commit)
         if state is not None and state.complete:
             self._load(state)
-        elif following is not None and following.complete:
-            self._replay(following)
+        elif next_average is not None and next_average.complete:
+            self._replay(next_average)
         elif len(averages) > MAX_AHEAD:
-            if any(one.begun for one in self._transfers) and not self._outrun:
+            if any(fetch.begun for fetch in self._transfers) and not self._outrun:
                 self._outrun = True
                 nbytes = self.gradient_length * context.setup.averaging.bits // 8
                 context.notify(FetchOutrun(context.me.name, MAX_AHEAD, nbytes))
@@ -428,7 +435,7 @@ class StateFetcher(Part):
 
     @on_event(StateNotLoaded)
     def not_loaded(self, event: StateNotLoaded) -> None:
-        """The disk has lost it: fetch it again."""
+        """The fetched state could not be read back from the disk, so fetch it again."""
         if (state := self._busy) is not None:
             self._set_busy(None)
             self._context.timeouts.done(self._context.now, ("load",))
@@ -436,21 +443,23 @@ class StateFetcher(Part):
             self._restart()
 
     def _replay(self, fetch: AverageFetch) -> None:
-        """Apply the next average."""
+        """Apply a fetched average, after checking it against the decision if that is the newest one."""
         context = self._context
         offer = fetch.offer
         average = fetch.values
         decided = context.decision
         del self._transfers.averages[offer.commit]
-        named = decided.averages.get(context.me.stage, offer.proof) if decided.step == offer.commit else offer.proof
+        expected_digest = (
+            decided.averages.get(context.me.stage, offer.proof) if decided.step == offer.commit else offer.proof
+        )
         first = decided.record.step if decided.record is not None and not decided.finished else context.held.commit
-        same = (decided.clip_factor, decided.codec_learns, first) == (
+        is_same_update = (decided.clip_factor, decided.codec_learns, first) == (
             offer.clip_factor,
             offer.codec_learns,
             context.held.commit,
         )
-        other_update = decided.step == offer.commit and decided.averages and not same
-        if average_digest(offer.chunks) != offer.proof or offer.proof != named or other_update:
+        other_update = decided.step == offer.commit and decided.averages and not is_same_update
+        if average_digest(offer.chunks) != offer.proof or offer.proof != expected_digest or other_update:
             self._report_damage(offer.commit, "the average, which is not the decided one,", fetch.providers)
             self._bad |= set(fetch.providers)
             self._restart()
@@ -497,7 +506,7 @@ class StateFetcher(Part):
             self.parameters_ready()
 
     def parameters_ready(self) -> None:
-        """Nothing has to be fetched."""
+        """End all fetching, since the parameters are here."""
         self._context.timeouts.cancel(("catchup",))
         self._asking = False
         self._asked = 0

@@ -34,8 +34,9 @@ from actors.steps.shared.stage_assignment import may_hold
 from actors.steps.shared.step_state import PendingUpdate, StepContext
 
 MAX_FETCHERS = 8
+"""The most participants that one replica serves at a time."""
 MAX_FOUNDER_FETCHERS = 64
-"""The same limit for a founder in a run with holders, where nobody can fetch without a founder's offer."""
+"""Replaces `MAX_FETCHERS` for a founder in a run with holders, where nobody can fetch without a founder's offer."""
 MAX_AVERAGES = 8
 """Averages that are kept. A replica that needs an earlier one begins with a newer state."""
 MAX_AVERAGE_BYTES = 2 << 30

@@ -26,9 +26,9 @@ from actors.steps.shared.step_state import StepContext
 MIN_GAIN = 1.2
 """A move must make the run faster by this factor, as predicted from measured speeds."""
 RESERVED_GAIN = 1.02
-"""The same for a founder's move to a reserved stage, for which no contributor can come."""
+"""Replaces `MIN_GAIN` for a founder's move to a reserved stage, for which no contributor can come."""
 OPEN_GAIN = 1.05
-"""The same in a run with flowing rounds and holders, where one replica is a small part of a stage."""
+"""Replaces `MIN_GAIN` in a run with flowing rounds and holders, where one replica is a small part of a stage."""
 GREAT_GAIN = 1.8
 """A move with this predicted factor need not wait for `STEADY_STEPS`, if the speeds of all members are measured."""
 
@@ -59,7 +59,7 @@ class Move:
     before: float
     """Tokens/s of the slowest stage."""
     after: float
-    """The same, as predicted after the move."""
+    """The predicted tokens/s of the slowest stage after the move."""
 
 
 def best_move(

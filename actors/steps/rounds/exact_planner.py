@@ -1,4 +1,12 @@
-"""The leader's plans: what is missing in the current step, and who computes it."""
+"""The leader's planner for exact rounds: finds the microbatches that a step still lacks, and gives each a route.
+
+Begin with `Planner.plan`. Most other methods take note of a fault and clear `planned`, after which `WorkPhase` asks for
+a new plan. Two rules shape the routes. A microbatch that is still under way keeps its route. One that starts again
+passes through its *holders*, the replicas that have or may have counted it: a replica adds a microbatch only once,
+whereas two that both count it cost one of them all its work.
+
+*Repeats* are the microbatches of a round's earlier local steps that were lost with a member.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +34,8 @@ from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.timers import MAX_DOUBLINGS
 
 FEW_REPEATS = 16
-"""So many repeats fit any plan. Their rows are twice as long, so a plan otherwise has half as many as a step."""
+"""This many repeats fit any plan. Beyond that, a plan has half as many as a step has microbatches, because their rows
+are twice as long."""
 STRAGGLER_SPEED = 0.25
 """A straggler's speed is taken as this share of the highest that it can have had, until it has measured a new one."""
 
@@ -38,7 +47,7 @@ class RemainingWork:
     train: list[int]
     validate: list[int]
     are_repeats: bool = False
-    """Whether they are of any of the round's complete steps, and need not pass the replicas that hold them."""
+    """Whether these are repeats from the round's complete steps, which need not pass the replicas that hold them."""
 
     def __bool__(self) -> bool:
         return bool(self.train or self.validate)
@@ -50,7 +59,7 @@ class Planner(RoundPlanner):
     def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
         super().__init__(context, member_reports)
         self._late: Counter[str] = Counter()
-        """Worker -> how often a microbatch did not come back from it, since one did."""
+        """Worker -> how many microbatches have failed to come back from it since the last one that did."""
         self._finished: dict[Key, PlanNumber] = {}
         """Microbatch -> plan of the newest route on which it was completed."""
         self._stalls = 0
@@ -61,25 +70,27 @@ class Planner(RoundPlanner):
         """Stragglers of this step -> tokens/s. They count as late, also if a microbatch comes back from them."""
         self._watch = StragglerWatch[Key](context.setup, context.times.decided_at, {})
         self.straggler: Straggler | None = None
-        """What all microbatches in flight wait for."""
+        """The worker or link that all microbatches in flight are waiting for, if there is one."""
         self._open: set[Key] = set()
         """The last plan's microbatches that are not done."""
         self._planned_at: dict[PlanNumber, float] = {}
         """When this leader has made each plan of the step."""
 
     def adopt_reported(self, reports: Mapping[str, MemberReport]) -> set[Key]:
-        """Each member may hold only its own rows."""
+        """Continue the last leader's plan from the members' reports; return the microbatches that were given up."""
         return _merge_plans(self._context, self._context.trust.believed_plans(reports))
 
     def take_over(self, given_up: Iterable[Key] = (), losses: Sequence[float] = ()) -> None:
-        """What is not under way begins again."""
+        """Begin to plan in a slot. The microbatches in `given_up` are no longer under way, and start again."""
         self._overdue.update(given_up)
         super().take_over(given_up, losses)
 
     @property
     def timeout_factor(self) -> float:
-        """By how much the timeout of the next plan is longer than usual, as a new plan starts the timeouts of all hops
-        again."""
+        """The factor for the next plan's timeout.
+
+        It doubles with each stall, because a new plan restarts the timeouts of all hops.
+        """
         return 2.0 ** min(self._stalls, MAX_DOUBLINGS)
 
     def remaining(self) -> RemainingWork:
@@ -95,7 +106,7 @@ class Planner(RoundPlanner):
         lost = self.round.lost(most)
         routes = self._context.plan.routes
         # They come first, since only the plan remembers who may have counted them.
-        begun = self._member_reports.counted.missing(index for (_, index), one in routes.items() if one.holders)
+        begun = self._member_reports.counted.missing(index for (_, index), route in routes.items() if route.holders)
         self.planned &= bool(begun) or not lost
         return RemainingWork(list(dict.fromkeys((*begun, *lost)))[:most] if lost else [], [], are_repeats=bool(lost))
 
@@ -127,7 +138,7 @@ class Planner(RoundPlanner):
 
     @property
     def is_under_way(self) -> bool:
-        """Whether the last plan is valid and not done, so that nothing needs to be looked at again."""
+        """Whether the last plan is still valid and unfinished, so that the leader only has to wait."""
         # With local steps, a report may bring the validation that the plan waits for.
         return (
             self.planned
@@ -148,7 +159,7 @@ class Planner(RoundPlanner):
         return True
 
     def completed(self, message: MicrobatchDone) -> None:
-        """A microbatch was completed."""
+        """Note that a microbatch is back: credit its replicas, clear their lateness, and watch for a straggler."""
         member_reports = self._member_reports
         route = message.route
         is_new = self._finished.get((message.purpose, message.index)) != route.plan
@@ -170,7 +181,7 @@ class Planner(RoundPlanner):
         self.straggler = self._watch.completed(self._context.now, (message.purpose, message.index), self._share_without)
 
     def _take_validation(self, message: MicrobatchDone) -> None:
-        """Those microbatches that need a second route get it together, once the others are back."""
+        """Note a validation loss. Microbatches that need a second route get it together, once the others are back."""
         self._open.discard((Purpose.VALIDATE, message.index))
         if message.index in self._validated:
             return
@@ -186,18 +197,25 @@ class Planner(RoundPlanner):
             self.planned = False
 
     def _share_without(self, segment: Segment) -> float:
-        """Return the share of its stage's speed that is left without a worker. Without a link, all of it is left, but
-        only if both ends have other replicas: else the link stands for the worker that has them."""
+        """Return the share of a stage's speed that remains if a worker or a link is avoided.
+
+        Without a link all of it remains, but only if both ends have other replicas. Otherwise the link stands for the
+        worker that has them.
+        """
         reports = self._member_reports
         speeds = self._context.speeds
         late = self.lateness
         if reports.resets > MAX_RESETS:
             return 0.0
-        left = []
+        other_speeds = []
         for peer in segment:
             stage = self._active[reports.stage_of(peer) or 0]
-            left.append(sum(speeds.of(other) for other in stage if other != peer and other not in late))
-        return float(all(left)) if len(segment) > 1 else left[0] / (left[0] + speeds.of(segment[0]))
+            other_speeds.append(sum(speeds.of(other) for other in stage if other != peer and other not in late))
+        return (
+            float(all(other_speeds))
+            if len(segment) > 1
+            else other_speeds[0] / (other_speeds[0] + speeds.of(segment[0]))
+        )
 
     @property
     def lateness(self) -> Counter[str]:
@@ -225,7 +243,7 @@ class Planner(RoundPlanner):
         context.notify(StragglerAvoided(self.step, names, seconds))
 
     def late(self, message: MicrobatchLate) -> None:
-        """A microbatch did not come back from a participant in time: others get what that one has."""
+        """Note that a microbatch is late at a participant, so that the next plan gives its work to others."""
         if self._context.plan.routes.get((message.purpose, message.index)) == message.route:
             if not self.round.excuses(message.peer):
                 self._late[message.peer] += 1
@@ -312,8 +330,8 @@ class Planner(RoundPlanner):
         chosen = {
             index for (purpose, index), route in routes.items() if purpose is Purpose.TRAIN and route.plan == place
         }
-        again = map(context.place, sorted(chosen & member_reports.counted.ever_counted))
-        for step, places in groupby(again, key=itemgetter(0)):
+        repeated = map(context.place, sorted(chosen & member_reports.counted.ever_counted))
+        for step, places in groupby(repeated, key=itemgetter(0)):
             context.notify(MicrobatchesRepeated(step, tuple(index for _, index in places)))
         done = self.round.begun * context.setup.num_microbatches - len(left.train)
         self._watch = StragglerWatch(context.setup, context.times.decided_at, routes, done, self.round.begun)
@@ -333,9 +351,10 @@ class Planner(RoundPlanner):
         return replace(order, drops_averages=member_reports.attempts.are_wrong)
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
+        """Return a route for each remaining microbatch: its present one if that can still finish, or else a new one."""
         context = self._context
         member_reports = self._member_reports
-        before = self._context.plan.routes
+        old_routes = self._context.plan.routes
         stages = self._averaging_workers() if left.are_repeats else self._active
         choice = context.mesh.route_choice(
             stages,
@@ -347,12 +366,13 @@ class Planner(RoundPlanner):
         )
         keys = [(Purpose.VALIDATE, index) for index in left.validate] + [(Purpose.TRAIN, index) for index in left.train]
         able = set(workers) - member_reports.counted.interrupted - context.plan.interrupted
+        # Late replicas are avoided, unless all replicas of their stage are late.
         avoided = {peer for stage in stages if (late := choice.late.keys() & stage) != set(stage) for peer in late}
         avoided.update(set(workers).difference(*stages))
         kept = {
             key: route
             for key in keys
-            if (route := before.get(key)) is not None
+            if (route := old_routes.get(key)) is not None
             and bool(route.holders) == left.are_repeats
             and avoided.isdisjoint(route.replicas)
             and self._continues(key, route, able, choice.unreachable)
@@ -361,9 +381,9 @@ class Planner(RoundPlanner):
             choice.take(route.origin, route.replicas)
 
         new = [key for key in keys if key not in kept]
-        for key in self._overdue & before.keys():
+        for key in self._overdue & old_routes.keys():
             if key[0] is Purpose.VALIDATE:
-                self._validations.missed(before[key])
+                self._validations.missed(old_routes[key])
         if left.are_repeats:
             chosen = self._shared_routes(place, choice, new)
         else:
@@ -371,7 +391,10 @@ class Planner(RoundPlanner):
         return {key: kept[key] if key in kept else chosen[key] for key in keys}
 
     def _choose_origins(self, workers: list[str]) -> list[str]:
-        """An origin reports the loss, and the run's last validation should not rest on a stranger's word."""
+        """Return the workers that may be origins.
+
+        An origin reports the loss. So the run's last validation uses founders, rather than rest on a stranger's word.
+        """
         reports = self._member_reports
         origins = reports.origins()
         if not self.closing:
@@ -404,10 +427,10 @@ class Planner(RoundPlanner):
     def _slow_links(self) -> dict[str, set[str]]:
         """Return the links to avoid. After many resets, repeated microbatches must reach those that have them."""
         context = self._context
-        found = dict[str, set[str]]()
+        links = dict[str, set[str]]()
         for link in context.speeds.avoided_links(context.step) if self._member_reports.resets <= MAX_RESETS else ():
-            found.setdefault(link.ends[0], set()).add(link.ends[1])
-        return found
+            links.setdefault(link.ends[0], set()).add(link.ends[1])
+        return links
 
     def _continues(self, key: Key, route: PlannedRoute, able: set[str], unreachable: Unreachable) -> bool:
         """Whether a microbatch is under way on its route, and can come back."""
@@ -428,9 +451,8 @@ class Planner(RoundPlanner):
             return self._validations.wanted(key[1]) or nothing
         counted = self._member_reports.counted
         possible = [peer if peer not in counted.interrupted else "" for peer in before.credited] if before else nothing
-        if (
-            self.round.is_local
-        ):  # one that was interrupted may still have it, and would lose its round by a double count
+        # A replica that was interrupted may still have it, and would lose its round by a double count.
+        if self.round.is_local:
             former = [peer for peer, indices in counted.formerly.items() if key[1] in indices]
             able = [peer for peer in (*former, *(before.credited if before else ())) if peer in counted.workers]
             possible = [peers[-1] if peers else "" for peers in self._member_reports.by_stage(able)]
@@ -447,7 +469,9 @@ def _merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> s
     its microbatch, but the microbatch does not come back on it.
     """
     ours = (context.paxos.slot, context.paxos.promised)
-    earlier = {peer: one for peer, one in reports.items() if one.last_plan[:2] < ours}  # else no plan could replace it
+    earlier = {
+        peer: report for peer, report in reports.items() if report.last_plan[:2] < ours
+    }  # else no plan could replace it
     newest = max(earlier.values(), key=lambda report: report.last_plan, default=None)
     if newest is None:
         return set()
@@ -475,9 +499,9 @@ def _merge_plans(context: StepContext, reports: Mapping[str, MemberReport]) -> s
         (purpose, index)
         for (purpose, index), route in context.plan.routes.items()
         for peer in (route.origin, *route.replicas)
-        if (one := earlier.get(peer)) is not None
-        and one.last_plan >= route.plan
-        and _rows(one, purpose).get(index) != rows[purpose][index]
+        if (held := earlier.get(peer)) is not None
+        and held.last_plan >= route.plan
+        and _rows(held, purpose).get(index) != rows[purpose][index]
     }
 
 

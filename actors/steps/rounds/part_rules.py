@@ -131,7 +131,7 @@ class PartRules(Part, ABC):
 
     @property
     def probed_by(self) -> tuple[str, ...]:
-        """For `ReadyToCommit`."""
+        """The value of `ReadyToCommit.probed_by` for this round."""
         return ()
 
     def sketches(self, order: StartAveraging, average: Float32) -> tuple[tuple[float, ...], ...]:

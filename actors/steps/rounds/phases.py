@@ -1,4 +1,8 @@
-"""The phases of leading a slot, in any kind of round. A method handles each event and returns the next phase."""
+"""The phases of leading a slot, in any kind of round. A method handles each event and returns the next phase.
+
+`leader.py` has the diagram of the phases. `BaseWorkPhase` and `BaseAveragePhase` have what all kinds of round share,
+and `exact_phases.py` completes them for ordinary steps. `return self.name` means that the phase goes on.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +39,11 @@ class LeaderPhase(enum.Enum):
     GATHER = "gather"
     """Promises of a quorum, with a report of what each member holds (Paxos phase 1)."""
     WORK = "work"
-    """Every stage has counted every microbatch."""
+    """It waits until every stage has counted every microbatch."""
     AVERAGE = "average"
-    """The replicas of every stage have averaged, and hold what would be committed."""
+    """It waits until the replicas of every stage have averaged, and hold what would be committed."""
     VOTE = "vote"
-    """A quorum accepts the proposed decision (Paxos phase 2)."""
+    """It waits until a quorum accepts the proposed decision (Paxos phase 2)."""
 
 
 class Phase:
@@ -140,7 +144,7 @@ class VotePhase(Phase):
     name = LeaderPhase.VOTE
 
     def enter(self) -> LeaderPhase:
-        """Propose."""
+        """Send the proposal to the voters."""
         context = self._context
         slot = self._slot
         assert slot.proposal is not None
@@ -202,10 +206,10 @@ class BaseWorkPhase(Phase, ABC):
         if self._switch_offs.halts():
             return self.name
         reports = slot.member_reports
-        if back := reports.readmit():
+        if readmitted := reports.readmit():
             slot.planner.planned = False
             slot.exclude_unreachable()
-            context.notify(MembersReadmitted(context.step, context.names(back)))
+            context.notify(MembersReadmitted(context.step, context.names(readmitted)))
         for peer in reports.with_other_config() if context.view.tolerated else ():
             slot.exclude(peer, "it was started with another run config")
         missing = reports.missing_stages()
@@ -242,7 +246,7 @@ class BaseWorkPhase(Phase, ABC):
         return self._advance()
 
     def _awaited_stages(self) -> list[int]:
-        """Return the stages that need a card before anything can be done."""
+        """Return the stages that need a GPU before anything can be done."""
         return []
 
     def _halt(self) -> LeaderPhase:
@@ -264,10 +268,13 @@ class BaseWorkPhase(Phase, ABC):
         return resumed_at == context.step and not context.plan.routes
 
     def _still_building(self) -> bool:
+        """Whether to keep waiting for reachable members that have not reported their stage as built."""
         context = self._context
         reports = self._slot.member_reports
         built = {*reports.workers(), *reports.excluded}
-        building = any(m.peer_id in context.peers.reachable and m.peer_id not in built for m in context.view.members)
+        building = any(
+            member.peer_id in context.peers.reachable and member.peer_id not in built for member in context.view.members
+        )
         patience_s = START_TIMEOUTS * context.setup.min_timeout_s + load_allowance_s(context)
         return building and context.now - context.times.decided_at < patience_s
 
@@ -285,9 +292,15 @@ class BaseWorkPhase(Phase, ABC):
     def _while_loading(self, stages: list[int]) -> str:
         """Return the usual cause of a pause at the start of a fine-tuning: a large model loads for up to hours."""
         context = self._context
-        here = {one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
+        reachable_stages = {
+            member.stage for member in context.view.members if member.peer_id in context.peers.reachable
+        }
         is_start = context.step == context.setup.first_commit and context.setup.model.is_pretrained
-        return "; its members may still be getting the model's weights" if is_start and here >= set(stages) else ""
+        return (
+            "; its members may still be getting the model's weights"
+            if is_start and reachable_stages >= set(stages)
+            else ""
+        )
 
     @abstractmethod
     def _advance(self) -> LeaderPhase:
@@ -327,7 +340,7 @@ class BaseWorkPhase(Phase, ABC):
         return self._checkpoint_saver.limit_s(self._context.speeds.uplinks(writers))
 
     def promise(self, sender: str, message: Promise) -> LeaderPhase:
-        """A late promise is a report."""
+        """Treat a promise that comes after the election as a report."""
         if not self._context.view.is_admitted(sender, message.report.generation):
             return self.name
         return self.report(sender, message.report)
@@ -341,7 +354,7 @@ class BaseWorkPhase(Phase, ABC):
         return self.consider_soon()
 
     def consider_soon(self) -> LeaderPhase:
-        """In a large mesh, look at what is due once for all that changes within a moment, as that takes long."""
+        """Check what is due. That takes long in a large mesh, so there it is done once for a burst of changes."""
         context = self._context
         if not context.is_large:
             return self.consider()
@@ -350,16 +363,16 @@ class BaseWorkPhase(Phase, ABC):
         return self.name
 
     def requested(self) -> LeaderPhase:
-        """A change of view may be due."""
+        """Check what is due, since a request to join, move or leave may call for a change of view."""
         return self.consider_soon()
 
     @property
     def _is_settled(self) -> bool:
-        """Whether every change has been looked at."""
+        """Whether no check by `consider_soon` is pending."""
         return not self._context.timeouts.is_running(("changes",))
 
     def work_dropped(self, peer: str, key: tuple[Purpose, int] | None) -> LeaderPhase:
-        """Plan it again, without waiting for a timeout."""
+        """Plan the dropped work again, without waiting for a timeout."""
         self._slot.planner.dropped(peer, key, self._slot.broadcast.number + 1)
         return self.consider_soon()
 
@@ -380,7 +393,7 @@ HALT_S = 120.0
 
 
 class SwitchOffs:
-    """Of one slot in a hosted run."""
+    """Pauses one slot of a club's run, so that no step begins while a member that switches off is in the view."""
 
     def __init__(self, slot: LedSlot, saver: CheckpointSaver) -> None:
         self._slot = slot
@@ -403,9 +416,9 @@ class SwitchOffs:
         going = self.going
         if not (going and context.setup.checkpoint_interval) or reports.missing_stages():
             return False
-        staying = {reports.stage_of(peer) for peer in reports.workers() if peer not in going}
-        away = {stages[-1] for peer, stages in context.decision.assignments.items() if peer not in going}
-        if away <= staying or context.step <= context.setup.first_commit or self._saver.settled:
+        served_stages = {reports.stage_of(peer) for peer in reports.workers() if peer not in going}
+        assigned_stages = {stages[-1] for peer, stages in context.decision.assignments.items() if peer not in going}
+        if assigned_stages <= served_stages or context.step <= context.setup.first_commit or self._saver.settled:
             return False
         if waits := self._pauses(CHECKPOINT_S):
             self._saver.order(reports.workers())
@@ -419,6 +432,7 @@ class SwitchOffs:
         return halts
 
     def _pauses(self, longest_s: float) -> bool:
+        """Pause the slot and return True, unless work has begun or the wait has already lasted `longest_s`."""
         context = self._context
         if self._slot.is_spent:
             return False
@@ -444,7 +458,7 @@ class BaseAveragePhase(Phase):
         """When newcomers last had their turn."""
 
     def enter(self) -> LeaderPhase:
-        """Order the round."""
+        """Order the replicas to average."""
         context = self._context
         broadcast = self._slot.broadcast
         context.timeouts.done(context.now, ("done",), 4)
@@ -494,7 +508,7 @@ class BaseAveragePhase(Phase):
         return self._break_off(f"the values of {self._context.name(peer)} are not finite")
 
     def averaging_advances(self, sender: str, message: ReportUpdate) -> None:
-        """A large stage on a slow link gets the time that it needs."""
+        """Extend the timeout while slices still arrive, so that a large stage on a slow link gets its time."""
         if self._slot.averaging.advances(sender, (message.slot, message.ballot, message.averaging)):
             self._context.timeouts.restart(self._context.now, ("prepared",))
 
@@ -529,7 +543,9 @@ class BaseAveragePhase(Phase):
         )
         if outcome.decision is not None:
             self._slot.proposal = after_spike(context, outcome.decision.record) or outcome.decision
-            self._slot.broadcast.averages = {peer: one.signed for peer, one in averaging.reports.items() if one.signed}
+            self._slot.broadcast.averages = {
+                peer: report.signed for peer, report in averaging.reports.items() if report.signed
+            }
             return LeaderPhase.VOTE
         averaging.give_up()
         if outcome.dissenters:
@@ -590,6 +606,7 @@ class BaseAveragePhase(Phase):
         return self._break_off(f"{context.names(hashes)} cannot take part")
 
     def _break_off(self, why: str) -> LeaderPhase:
+        """Give up this average, and return to planning from what the members hold."""
         context = self._context
         slot = self._slot
         context.notify(AveragingRestarted(context.step, why))

@@ -69,7 +69,7 @@ PROJECTIONS = 256
 
 
 def sum_of_squares(values: npt.NDArray[Any]) -> float:
-    """Return that of a vector as computed in float64, in blocks that stay in a processor's cache."""
+    """Return the sum of a vector's squares, computed in float64 and in blocks that stay in a processor's cache."""
     total = 0.0
     for begin in range(0, len(values), CACHED):
         total += squares_by_rows(values[begin : begin + CACHED].astype(np.float64, copy=False))

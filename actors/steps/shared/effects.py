@@ -128,7 +128,7 @@ class ExportState:
     is_live: bool = False
     """Whether it is read only until the next update, so that the shards need not write it."""
     timeline: int | None = None
-    """That of the commit, if the file should also be kept as its snapshot."""
+    """The timeline of the commit, if the file should also be kept as its snapshot."""
 
 
 @dataclass(frozen=True)

@@ -106,7 +106,7 @@ class Computed:
     upload_seconds: float = 0.0
     """How long the uplink was busy with activations and their gradients since the job before."""
     download_seconds: float = 0.0
-    """The same for the downlink."""
+    """How long the downlink was busy with activations and their gradients since the job before."""
     size: float = -1.0
     """Root mean square of the activation or gradient that the job has got; negative if it was not measured."""
     turn: float = -1.0

@@ -295,7 +295,7 @@ def planned_length(setup: StepSetup, step: int, *, saves: bool) -> int:
 
 
 def bounded_length(rounds: Rounds, step: int, saved_every: int, validate_every: int) -> int:
-    """Return the same for a run that saves and validates so often; 0 for never."""
+    """Return the steps of the round that begins at `step`, given how often the run saves and validates (0: never)."""
     longest = rounds.length(step)
     left = [saved_every - step % saved_every] if saved_every else []
     if validate_every >= RARE_ROUNDS * longest:

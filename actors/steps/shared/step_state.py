@@ -187,7 +187,7 @@ class FollowedPlan:
     last_order: tuple[int, int, int] = (0, 0, 0)
     """Slot, ballot and number of the newest order that was followed."""
     last_plan: tuple[int, int, int] = (0, 0, 0)
-    """The same of the newest plan of the step."""
+    """Slot, ballot and number of the step's newest plan."""
     routes: dict[tuple[Purpose, int], PlannedRoute] = field(default_factory=dict)
     """Microbatches that were not done when that plan was made -> their route. If cut, only the leader has all."""
     workers: frozenset[str] = frozenset()
