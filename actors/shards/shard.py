@@ -376,11 +376,10 @@ class Shard:
         """Call the engine's pass for a job; return the tensors to send on, and the loss."""
         engine = self._engine
         key = (job.step, job.index)
-        options = {} if job.counts else {"count": False}  # an engine written for a release lacks the argument
         if job.kind is JobKind.WEIGHTS:
             return (), 0.0
         if job.kind is JobKind.BACKWARD:
-            return engine.backward(key, tensors, **options) or (), 0.0
+            return engine.backward(key, tensors, count=job.counts) or (), 0.0
         x, labels, counted = split_labels(tensors)
         if job.kind is JobKind.FORWARD:
             return (*engine.forward(key, x, job.purpose is Purpose.TRAIN, labels), *tensors[len(x) :]), 0.0
@@ -390,7 +389,7 @@ class Shard:
             return (), engine.evaluate(x, labels, job.index) * scale
         # This rank's share of the step's rows, so that the sum over all ranks and microbatches is the mean gradient.
         weight = len(labels) / train.microbatch_size / train.num_microbatches
-        result = engine.loss(key, x, labels, weight * scale, **options)
+        result = engine.loss(key, x, labels, weight * scale, count=job.counts)
         return result.gradient or (), result.loss * scale
 
     def execute(self, operation: Operation, out: Array | None = None, room: Array | None = None) -> Answer:
