@@ -72,7 +72,7 @@ def lack_of_room(config: RunConfig, present: Present) -> NoRoom | None:
 
 
 def _bytes_with_averages(config: RunConfig) -> int:
-    """Return the size of a checkpoint in the middle of a training. That of a finished version has only the weights."""
+    """Return the size of a checkpoint in the middle of a training. A finished version may have only the weights."""
     stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
     return DTYPE_BYTES["float32"] * sum(checkpoint_values(config, stage) for stage in stages)
 
