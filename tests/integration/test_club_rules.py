@@ -186,7 +186,7 @@ def test_a_host_who_was_off_trains_on_without_the_member_whom_the_trustees_have_
 
 
 def test_a_club_without_room_goes_on_answering_and_trains_once_it_has_forgotten_a_version(monkeypatch):
-    quota = "limits.disk_gb=0.0005"
+    quota = "limits.disk_gb=0.00056"  # most of it is for records: the 13 starts store 5 kB of settings each
     joins = LifeWorld.joins
     monkeypatch.setattr(LifeWorld, "joins", lambda world, *given: joins(world, *given[:2], [quota]))
     with club(settings=(quota,)) as player:
