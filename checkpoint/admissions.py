@@ -181,7 +181,7 @@ class Admissions:
         return known[peer_id]
 
     def layers_of_code(self, code: str) -> frozenset[int]:
-        """The same for a machine of which only the code is known."""
+        """Return the layers to which a machine is admitted, if only its code is known."""
         rules = self._rules
         entries = (one.split() for one in rules.admitted)
         seated = Holding("", "", tuple((int(first), int(stop)) for name, first, stop in entries if name == code)).layers

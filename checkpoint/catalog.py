@@ -125,7 +125,10 @@ def _data_of(manifest: Manifest) -> tuple[object, ...]:
 
 
 def _older_manifests(store: Store, ids: Sequence[CheckpointId], commit: int) -> Iterator[Manifest]:
-    """Yield those that have led to a commit. The run has given up later ones, whose loss it may need long to regain."""
+    """Yield the manifests that have led to a commit.
+
+    The run has given up later ones, whose loss it may need long to regain.
+    """
     for id in ids:
         if id.commit > commit:
             continue

@@ -169,7 +169,10 @@ class StoreFacts:
 
 @dataclass(frozen=True, kw_only=True)
 class SealFacts:
-    """By what trustees know a sealed run, and whom they give its keys. All of it is signed with the shared settings."""
+    """How trustees recognise a sealed run, and whom they give its keys.
+
+    All of it is signed with the shared settings.
+    """
 
     owner: str = ""
     """The public key of the run's owner."""

@@ -77,5 +77,5 @@ def end_wishes(store: Store) -> None:
 
 
 def _wishes(store: Store) -> set[str]:
-    """Return those for checkpoints. The folder has others, too."""
+    """Return the paths of the wishes for checkpoints. Their folder has other wishes, too."""
     return {path for path in store.files(WISHES) if CheckpointId.parse(path.rpartition("/")[2]) is not None}

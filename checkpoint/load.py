@@ -96,7 +96,7 @@ def load_keys(store: Store, manifest: Manifest) -> KeySet:
 
 
 def load_first_keys(store: Store, manifest: Manifest) -> KeySet:
-    """The same as the checkpoint's writers have sealed them."""
+    """Return the keys of all layers as the checkpoint's writers have sealed them, before any change of trustees."""
     assert manifest.seal is not None
     keys = [
         StoredKey(key, part.writer, f"{manifest.id.stage(stage.stage)}/{part.index_file}")

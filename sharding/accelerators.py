@@ -195,7 +195,10 @@ class _Nvidia(Accelerator):
             yield
 
     def _copy_stream(self, device: torch.device) -> torch.cuda.Stream:
-        """Both directions share it, so that a tensor is fetched only after it has been offloaded."""
+        """Return a GPU's stream for copies.
+
+        Both directions share it, so that a tensor is fetched only after it has been offloaded.
+        """
         if device not in self._copy_streams:
             self._copy_streams[device] = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         return self._copy_streams[device]
@@ -237,7 +240,10 @@ class _Nvidia(Accelerator):
             torch.backends.cuda.enable_cudnn_sdp(was_enabled)
 
     def fuses_grouped_attention(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> bool:
-        """Only flash attention does. The memory-efficient kernel needs equally many heads."""
+        """Whether a fused kernel takes grouped heads.
+
+        Only flash attention does: the memory-efficient kernel needs equally many heads.
+        """
         dropout = 0.0
         is_causal = False
         is_grouped = True
@@ -255,7 +261,7 @@ class _Amd(_Nvidia):
 
 
 class _Apple(Accelerator):
-    """It shares the machine's memory, and flushes subnormal numbers to zero."""
+    """Apple's GPU. It shares the machine's memory, and flushes subnormal numbers to zero."""
 
     has_float64 = updates_exactly = False
 

@@ -57,7 +57,7 @@ class Device:
 
 
 def describe_devices(devices: Iterable[Device]) -> str:
-    """Return those of a participant as `CPU, fp32` or `2 x NVIDIA L4 + NVIDIA A10, bf16`."""
+    """Describe a participant's devices as `CPU, fp32` or `2 x NVIDIA L4 + NVIDIA A10, bf16`."""
     listed = list(devices)
     names = (name if count == 1 else f"{count} x {name}" for name, count in Counter(d.name for d in listed).items())
     return f"{' + '.join(names)}, {listed[0].compute_type}" if listed else ""
@@ -105,4 +105,4 @@ class DeviceMemoryError(RuntimeError):
 
 
 class PassMemoryError(DeviceMemoryError):
-    """It has done so in a forward or backward pass, where activation checkpointing helps."""
+    """A shard has run out of memory in a forward or backward pass, where activation checkpointing helps."""

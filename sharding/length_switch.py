@@ -11,7 +11,10 @@ _ORIGINAL = "original_max_position_embeddings"
 
 @dataclass(frozen=True)
 class LengthSwitch:
-    """Up to `length` tokens, a text can be computed in pieces. Beyond it, its earlier tokens depend on its length."""
+    """The length beyond which a model changes its rotary frequencies.
+
+    Up to `length` tokens, a text can be computed in pieces. Beyond it, its earlier tokens depend on its length.
+    """
 
     length: int
     is_gradual: bool

@@ -42,7 +42,7 @@ class SamplingOptions:
 
 @dataclass(frozen=True)
 class LocalOptions(SamplingOptions):
-    """The same with the defaults of `tessera generate`. Raises ValueError for a value out of range."""
+    """The sampling options with the defaults of `tessera generate`. Raises ValueError for a value out of range."""
 
     temperature: float = 0.7
     top_p: float = 0.9

@@ -50,7 +50,10 @@ def measured(model: ModelConfig, seq_len: int) -> ModelConfig:
 
 
 def _forward_with_values(block: nn.Module, model: ModelConfig, tokens: int) -> tuple[int, int]:
-    """Do the same on the CPU. Each weight is one repeated value and no product is computed, so any size fits."""
+    """Return the FLOPs and the kept bytes of a block's forward pass, measured on the CPU.
+
+    Each weight is one repeated value and no product is computed, so any size fits.
+    """
 
     def stand_in(tensor: Tensor) -> Tensor:
         return torch.full((), STAND_IN, dtype=tensor.dtype).expand(tensor.shape)

@@ -44,7 +44,7 @@ def check_parts(parts: Sequence[UsedPart], folder: Path, allowed: str, console: 
 
 
 def check_consent(model: ModelConfig, folder: Path, allowed: str, console: Console) -> None:
-    """Do the same for only those parts that are layers of a model."""
+    """Raise ValueError unless all custom parts that are layers of a model may run here."""
     check_parts(Sections(model=model).custom_parts, folder, allowed, console)
 
 

@@ -144,7 +144,10 @@ def _written(kind: str, name: str, part: Callable[..., Any], path: Path) -> dict
 
 
 def _pickler(kind: str) -> Any:
-    """Only Ray's cloudpickle names the owner of a dataset's objects. Without that, a reader waits forever."""
+    """Return the cloudpickle module for a kind of part.
+
+    Only Ray's names the owner of a dataset's objects. Without that, a reader waits forever.
+    """
     ray: Any = sys.modules.get("ray")
     is_connected = ray is not None and hasattr(ray, "is_initialized") and ray.is_initialized()
     return ray.cloudpickle if is_connected and kind == "source" else cloudpickle

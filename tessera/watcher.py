@@ -79,12 +79,12 @@ class Watcher:
 
     @property
     def telemetry(self) -> Telemetry | None:
-        """That of the run, once it has begun."""
+        """The run's telemetry, or None until the run has begun."""
         return None if self._run is None else self._run[2]
 
     @property
     def awaited(self) -> str:
-        """For whom the run waits, if it waits for people. Any thread may ask."""
+        """The people for whom the run waits, as text; empty if it waits for nobody. Any thread may ask."""
         return "" if self._run is None else self._run[2].awaited
 
     def stop(self) -> None:

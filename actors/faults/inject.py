@@ -31,7 +31,7 @@ class FaultVictim(Protocol):
         """Return the process ids of its shards."""
 
     def slow_down(self, factor: float, seconds: float) -> None:
-        """For `seconds`, its shards' jobs take `factor` times as long."""
+        """Make the jobs of the participant's shards take `factor` times as long, for `seconds`."""
 
     def cut_off(self, keep: Callable[[str, int, int], bool] | None, *, both: bool) -> None:
         """Cut its links to all but those whose (name, stage, replica) are kept; None heals."""

@@ -114,7 +114,7 @@ class ServeConfig(ServeSettings):
         return {int(number): one for number, one in found if one is not None}
 
     def other_versions(self, resumed: CheckpointId | None) -> list[PublishedCheckpoint]:
-        """Return those that the stages hold beside the one that answers, given the run's first checkpoint."""
+        """Return the versions that the stages hold beside the one that answers, given the run's first checkpoint."""
         usual = PublishedCheckpoint.parse(self.published)
         if usual is None and not self.only:  # the last commit answers, from copies that come and go
             return []

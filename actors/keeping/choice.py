@@ -40,7 +40,7 @@ class _OneKind:
         return reached_entry(self.places)
 
     def beyond(self, own: _OneKind) -> dict[str, Place]:
-        """Return those that another member lacks."""
+        """Return the files of this kind that another member lacks. `own` is what that member has."""
         compared = self._compared
         if compared is None or compared[0] is not own.places:
             lacking = {path: self.places[path] for path in filterfalse(own.places.__contains__, self.places)}
@@ -72,12 +72,12 @@ class Disk:
 
     @cached_property
     def places(self) -> dict[str, Place]:
-        """Its files by path, without those that no store has."""
+        """The member's files by path, without those that no store has."""
         return {path: place for path in self.files if (place := place_of(path)) is not None}
 
     @cached_property
     def checkpoints(self) -> dict[Kind, set[CheckpointId]]:
-        """For each kind of file, the checkpoints of which it has one."""
+        """For each kind of file, the checkpoints of which the member has such a file."""
         return {kind: set(one.by_checkpoint) for kind, one in self._kinds.items()}
 
     @cached_property

@@ -35,7 +35,10 @@ def register_driver_folders() -> None:
 
 
 class DriverFolders(fsspec.AbstractFileSystem):  # type: ignore[misc]
-    """It only reads. A mirror that does not answer is an OSError, as a share that is away would be."""
+    """A read-only file system over the driver's folders.
+
+    A mirror that does not answer is an OSError, as a share that is away would be.
+    """
 
     protocol = PROTOCOL
     root_marker = "/"

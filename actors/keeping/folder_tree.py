@@ -19,7 +19,10 @@ TICK_S = 2.5
 
 @dataclass(slots=True)
 class _Folder:
-    """It has tuples, which the garbage collector need not follow. An old club has a thousand folders."""
+    """The last listing of one folder.
+
+    Its entries are tuples, which the garbage collector need not follow. An old club has a thousand folders.
+    """
 
     modified: int = 0
     modified_seen: float = 0.0
@@ -35,7 +38,9 @@ class _Folder:
 
 
 class FolderTree:
-    """It blocks, and is not thread-safe. A folder that cannot be read counts as empty.
+    """The files below a folder, as repeated scans find them.
+
+    The methods block, and are not thread-safe. A folder that cannot be read counts as empty.
 
     Args:
         root: the folder.

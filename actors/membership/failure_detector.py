@@ -97,7 +97,10 @@ class FailureDetector:
         return suspicion.deadline
 
     def _expire(self, subject: str, suspicion: Suspicion) -> None:
-        """Only a member whose own probe failed declares a death; any other one probes first."""
+        """Act on a suspicion whose time is up.
+
+        Only a member whose own probe failed declares a death; any other one probes first.
+        """
         if suspicion.confirmed_locally:
             self._declare_dead(subject, suspicion)
         else:

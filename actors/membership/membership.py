@@ -124,7 +124,7 @@ class Membership:
 
     @property
     def live(self) -> list[str]:
-        """The other members in the view."""
+        """The peer ids of the other members in the view."""
         return self._table.live
 
     @property

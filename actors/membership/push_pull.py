@@ -170,7 +170,10 @@ class PushPull:
         return b"".join(buckets + members)
 
     def _send_revocations(self, peer: str, bucket_ids: Container[bytes]) -> None:
-        """Both sides begin with the same buckets, so each exchange makes some of them equal."""
+        """Send a peer the revocations in these buckets, up to a limit.
+
+        Both sides begin with the same buckets, so each exchange makes some of them equal.
+        """
         wires: list[bytes] = []
         for bucket_id, bucket in sorted(self._context.table.buckets.items()):
             if bucket_id in bucket_ids and len(wires) < _ENOUGH_REVOCATIONS:

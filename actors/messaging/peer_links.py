@@ -181,7 +181,7 @@ class PeerLinks:
             self._tell(events.PeerLost(peer_id, f"it has not been in the mesh for {seconds:.0f} s", gone=True))
 
     def _not_sent(self, peer: str, reason: str) -> None:
-        """Only log it: a lost link is reported by `down`."""
+        """Log that a message was not sent. Nothing else is needed, because `down` reports a lost link."""
         log.debug("%s: %s", peer[:8], reason)
 
     def _dropped(self, peer: str, reason: str) -> None:

@@ -34,7 +34,10 @@ SLOWEST_BYTES_PER_S = 1 << 16
 
 @dataclass(frozen=True)
 class SendLimits:
-    """Beyond these, a message is dropped and reported. They leave room for all that the protocol has under way."""
+    """The limits beyond which a message is dropped and reported.
+
+    They leave room for all that the protocol has under way.
+    """
 
     queued_bytes: int = MAX_QUEUED_BYTES
     send_s: float = MAX_SEND_S

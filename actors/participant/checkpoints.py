@@ -130,7 +130,10 @@ class RunCheckpoints:
             execute(effect)
 
     def _fail(self, attempt: int, failure: events.SaveFailed) -> None:
-        """On a Ray cluster, a wait for the files of a lost node must not end the attempt that does without them."""
+        """Tell the protocol that a save has failed, unless a later attempt on a Ray cluster has replaced it.
+
+        On a Ray cluster, a wait for the files of a lost node must not end the attempt that does without them.
+        """
         saved = self.protocol.context.saved
         is_replaced = attempt != saved.orders or (failure.timeline, failure.commit) < self._begun
         if not (self.spec.checkpoint.is_on_nodes and is_replaced):

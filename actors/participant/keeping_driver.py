@@ -299,7 +299,10 @@ class KeepingDriver:
         folder.add(one.path, one.data, within_quota=not (is_small or (place.checkpoint, place.stage) in run.needed))
 
     def _disks(self) -> list[Disk]:
-        """Return those of the members that are present. This member's comes first, and is as new as its last scan."""
+        """Return the disks of the members that are present.
+
+        This member's comes first, and is as new as its last scan.
+        """
         me = self._context.me.peer_id
         disks = dict(self._keeper.disks)
         own = disks.pop(me)

@@ -69,7 +69,7 @@ class NodeKeeping(KeepingDriver):
     # Loading
 
     async def whole_checkpoints(self) -> tuple[tuple[int, int], ...]:
-        """Return those that can be loaded, from the keepers who are present or from the driver's folder.
+        """Return the checkpoints that can be loaded, from the keepers who are present or from the driver's folder.
 
         Raises StoreError if this participant's own folder fails.
         """

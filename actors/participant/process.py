@@ -353,7 +353,7 @@ class ParticipantProcess:
         asyncio.get_running_loop().call_later(TELL_S, self._restart_process)
 
     async def _wait_for(self, room: ShardRoom, runtime: ParticipantRuntime) -> None:
-        """Say so if this machine has no room for the shards, and give up after some time.
+        """Wait until this machine has room for the shards. Report a long wait, and give up after some time.
 
         Another program may have taken the room while this process was started.
         """

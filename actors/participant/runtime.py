@@ -534,7 +534,7 @@ class ParticipantRuntime:
         return self.shards.processes
 
     def slow_down(self, factor: float, seconds: float) -> None:
-        """For `seconds`, the shards' jobs take `factor` times as long."""
+        """Make the shards' jobs take `factor` times as long, for `seconds`."""
         self.shards.slow_down(factor, seconds)
 
     def cut_off(self, keep: Callable[[str, int, int], bool] | None, *, both: bool) -> None:

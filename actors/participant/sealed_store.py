@@ -111,7 +111,10 @@ class SealedStore:
         return context.me.peer_id in islice(able, POSTERS)
 
     async def _post(self, proven: ProvenDecision, named: NamedManifest | None) -> None:
-        """After a failure, the next decision tries the changes of view again."""
+        """Write the proofs of decisions to the store.
+
+        After a failure, the next decision tries the changes of view again.
+        """
         async with self._posting:
             try:
                 while views := dict(self._views):
@@ -344,7 +347,10 @@ class SealedStore:
         return Answers(request, reply_key, wanted)
 
     def _post_request(self, store: Store, request: KeyRequest) -> None:
-        """On the members' disks, a request and its answers stay only while this process may read them."""
+        """Leave a request for keys in the store.
+
+        On the members' disks, a request and its answers stay only while this process may read them.
+        """
         prefix = ""
         if self.keeping is not None:
             prefix = f"ask-{request.code}-"

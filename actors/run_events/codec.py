@@ -28,7 +28,7 @@ class CodecChecked(RunEvent):
 
 @event("codec", Severity.WARNING)
 class CodecHarms(CodecChecked):
-    """The same, and the codec raises the loss too much."""
+    """A comparison with and without the codec has shown that the codec raises the loss too much."""
 
     advice: str = ""
     """Settings of a more accurate codec."""

@@ -228,7 +228,7 @@ class DirectChannel(asyncio.BufferedProtocol):
     # Called by asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """It is connected."""
+        """Keep the transport of the new connection, and enlarge its socket's buffer."""
         self._transport = cast(asyncio.Transport, transport)
         _enlarge_buffer(transport.get_extra_info("socket"))
 

@@ -107,7 +107,10 @@ def _read(descriptor: int, place: SharedRows) -> Array:
 
 
 def _write(descriptor: int, place: SharedRows, tensor: Array) -> None:
-    """It maps the file, because `pwrite` would let only one rank write at a time."""
+    """Copy a tensor to its place in a shared file.
+
+    The file is mapped, because `pwrite` would let only one rank write at a time.
+    """
     if not tensor.nbytes:
         return
     lead = place.offset % mmap.ALLOCATIONGRANULARITY
@@ -158,7 +161,10 @@ class Handover:
         return parts[0] if len(parts) == 1 else tuple(map(np.concatenate, zip(*parts, strict=True)))
 
     def _result_memory(self) -> Array:
-        """Until now the file could not be used again: after a failure, a rank may still be writing into it."""
+        """Map the file with the job's result, and return it as an array.
+
+        Until now the file could not be used again: after a failure, a rank may still be writing into it.
+        """
         file = self._result_file
         assert file is not None
         file.map()

@@ -31,7 +31,7 @@ _ADD_MEMORY: Hook[_AddMemory] = Hook("actors", "shard_hooks", "add_memory")
 
 @dataclass(frozen=True)
 class FreeMemory:
-    """In bytes."""
+    """The free memory of a machine and of its GPUs, in bytes."""
 
     machine: int
     gpus: tuple[int, ...] = ()

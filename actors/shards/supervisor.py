@@ -403,7 +403,10 @@ class ShardSupervisor:
         return self._spawn(self._finish_call(group, call, group.call(call), done), self._number - 1)
 
     def call_when_idle(self, call: ShardCall, done: Callable[[list[Any]], None]) -> None:
-        """Like `call`, but at the lowest priority: the work waits for the training's jobs for up to `GIVE_WAY_S`."""
+        """Start an extension's work at the lowest priority: it waits for the training's jobs for up to `GIVE_WAY_S`.
+
+        `done` is called as in `call`.
+        """
         group = self._ready_group
 
         async def run() -> None:

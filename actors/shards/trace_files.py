@@ -30,7 +30,7 @@ class TraceFiles:
         self.folder = Path(participant_folder, "traces")
 
     def names(self) -> list[str]:
-        """Return those that are there."""
+        """Return the file names of the traces in the folder, sorted."""
         return sorted(path.name for path in self.folder.glob(f"*{SUFFIX}"))
 
     def read(self, name: str, offset: int) -> bytes:

@@ -111,7 +111,10 @@ def _joins(context: StepContext, sender: str, message: membership.AdmissionReque
 
 
 def _attests(context: StepContext, sender: str, message: membership.StateAttestation) -> str:
-    """Only another replica of the same stage can compare parameters."""
+    """Return why an attestation is refused, or an empty string.
+
+    Only another replica of the same stage can compare parameters.
+    """
     member = context.view.member(sender)
     assigned = context.decision.assignments.get(message.peer, ())
     if sender == message.peer:

@@ -37,7 +37,9 @@ def keeps_link(before: Peer | None, now: Peer) -> bool:
 
 
 class LinkTable:
-    """In a small mesh all links stay connected. In a large one, only those to relays and those in use do.
+    """The links of one participant to the other members.
+
+    In a small mesh all links stay connected. In a large one, only those to relays and those in use do.
 
     Args:
         own_id: of this participant.

@@ -22,7 +22,7 @@ class Holding:
 
     @staticmethod
     def of(key: str, group: str, layers: Iterable[int]) -> Holding:
-        """Return that of these layers. A key that is its own group is in none."""
+        """Return the holding of a key that has these layers. A key that is its own group is in none."""
         spans: list[tuple[int, int]] = []
         for layer in sorted(set(layers)):
             first = spans.pop()[0] if spans and spans[-1][1] == layer else layer

@@ -56,7 +56,7 @@ class DataFile:
 
     @property
     def content_bytes(self) -> int:
-        """Its size when it is decrypted."""
+        """The size of the file when it is decrypted."""
         return self.size - (0 if self.layer is None else TAG_BYTES * len(self.blocks))
 
 

@@ -31,7 +31,10 @@ _CODEC_END = re.compile(r"(?:model|optimizer\.\w+)\.boundaries\.(?P<block>\d+)\.
 
 @dataclass(frozen=True)
 class SealTerms:
-    """For whom a checkpoint is sealed. Each share is bound to all of this, so a manifest cannot lie about it."""
+    """The terms that say for whom a checkpoint is sealed.
+
+    Each share is bound to all of them, so a manifest cannot lie about them.
+    """
 
     owner: str
     """Public key of the run's owner."""

@@ -100,7 +100,7 @@ class Charter:
 
     @cached_property
     def text(self) -> bytes:
-        """Its content. Without an `entry`, that is what version 0.6.0 has signed."""
+        """The charter's content as bytes. Without an `entry`, that is what version 0.6.0 has signed."""
         values = {one.name: getattr(self, one.name) for one in fields(Charter)} | {"signatures": ()}
         for name in ("ballot",) if self.entry else ("ballot", "removed", "entry"):
             del values[name]
@@ -113,12 +113,12 @@ class Charter:
 
     @property
     def code(self) -> str:
-        """By which people compare it. It is long enough that nobody finds two charters with one code."""
+        """The code by which people compare charters. It is long enough that nobody finds two charters with one code."""
         return short_code(self.text, 5)
 
     @cached_property
     def signers(self) -> set[PublicKey]:
-        """Those whose signatures are valid."""
+        """The keys whose signatures of this charter are valid."""
         return valid_signers(self.signatures, vote_text(self.ballot, self.digest) if self.entry else self.text)
 
     @property
@@ -136,7 +136,7 @@ class Charter:
         return set(map(PublicKey.parse, self.trustees))
 
     def seat(self, key: str) -> Seat | None:
-        """Return that of a machine, by its peer id."""
+        """Return the seat of the machine with this peer id, or None."""
         return next((one for one in self.seats if one.key == key), None)
 
     def amends(self, before: Charter) -> bool:
@@ -207,12 +207,12 @@ def charter_file(charter: Charter) -> tuple[str, bytes]:
 
 @lru_cache(maxsize=1024)
 def _parsed(data: bytes) -> Charter:
-    """The same object keeps its checked signatures."""
+    """Parse a charter. The result is cached, because a charter remembers which signatures it has checked."""
     return _CHARTER.validate_json(data)
 
 
 def logged_charters(store: Store) -> list[Charter]:
-    """Return those in the folder of the log. Their signatures have yet to be checked. Raises StoreError."""
+    """Return the charters in the folder of the log. Their signatures have yet to be checked. Raises StoreError."""
     found = []
     for data in mailbox.contents(store, mailbox.LOG, CHARTER):
         with contextlib.suppress(ValueError):  # any member may have put it there

@@ -46,7 +46,7 @@ class PublicKey:
 
     @property
     def fingerprint(self) -> str:
-        """By which people compare keys."""
+        """The short hash by which people compare keys."""
         return blake3(self.raw).hexdigest(10)
 
     def encrypt(self, data: bytes, context: bytes) -> bytes:
@@ -64,7 +64,7 @@ class PublicKey:
 
 @dataclass(frozen=True)
 class PrivateKey:
-    """Without a secret, a new key."""
+    """A person's private key. If no secret is given, a new one is drawn."""
 
     name: str
     secret: bytes = field(default_factory=lambda: secrets.token_bytes(SECRET_BYTES), repr=False)

@@ -28,7 +28,7 @@ _MAX_EXPORT_BYTES = 2048
 
 @dataclass(frozen=True)
 class KeyRequest:
-    """Of a participant for its stage, or of a person for the whole model."""
+    """A request for keys: by a participant for its stage, or by a person for the whole model."""
 
     checkpoint: CheckpointId
     manifest: str
@@ -55,11 +55,11 @@ class KeyRequest:
 
     @cached_property
     def code(self) -> str:
-        """By which people name the request."""
+        """The code by which people name the request."""
         return digest(self.text)[:CODE_DIGITS]
 
     def signed(self, sign: Callable[[bytes], bytes]) -> KeyRequest:
-        """Return it with the asker's signature."""
+        """Return this request with the asker's signature."""
         return replace(self, signature=sign(self.text))
 
     def _fields(self) -> JsonObject:

@@ -87,7 +87,7 @@ class Dealing:
         return digest(self.to_bytes())
 
     def applied(self, sealed: KeySet, charter: Charter) -> KeySet:
-        """Return those keys of a checkpoint that it has, with its shares."""
+        """Return the keys of a checkpoint that this dealing covers, with the dealing's shares."""
         count = len(charter.trustees)
         own = {
             (one.layer, one.commitment): one for one in self.keys if len(one.shares) == len(one.share_hashes) == count
@@ -111,7 +111,7 @@ def stored_dealings(store: Store, sealed: KeySet) -> Iterator[Dealing]:
 
 @lru_cache(maxsize=128)
 def _parsed(data: bytes) -> Dealing:
-    """The same object keeps its hash."""
+    """Parse a dealing. The result is cached, because a dealing remembers its hash."""
     fields = mailbox.open_document("dealing", data)
     keys = fields.items("keys", MAX_LAYERS, SealedKey.from_json)
     return Dealing(fields.text("charter", 64), fields.text("dealer", 64), keys)
@@ -128,7 +128,7 @@ def post_opened(store: Store, sealed: KeySet, dealing: Dealing, sign: Callable[[
 
 
 def opened_keys(store: Store, sealed: KeySet, charter: Charter) -> KeySet:
-    """Return those keys of a checkpoint that a charter's trustees are shown to open. Raises StoreError."""
+    """Return the keys of a checkpoint that a charter's trustees are shown to open. Raises StoreError."""
     dealings = {one.digest: one for one in stored_dealings(store, sealed) if one.charter == charter.digest}
     found: dict[str, StoredKey] = {}
     for data in mailbox.contents(store, sealed.id.folder, OPENED) if dealings else ():

@@ -71,7 +71,7 @@ class KeySet:
     keys: tuple[StoredKey, ...]
 
     def of_layers(self, layers: Iterable[int]) -> KeySet:
-        """Return those of some layers."""
+        """Return a set with only the keys of these layers."""
         wanted = set(layers)
         return KeySet(self.id, self.terms, tuple(key for key in self.keys if key.sealed.layer in wanted))
 

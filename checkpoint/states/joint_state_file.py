@@ -87,7 +87,7 @@ def write_state_jointly(
 
 
 def _path_for_other_processes(file: BinaryIO) -> str:
-    """On Linux, that also opens a file without a name."""
+    """Return a path by which other processes can open a file. On Linux, it also works for a file without a name."""
     if sys.platform == "darwin":
         return os.fsdecode(fcntl.fcntl(file, fcntl.F_GETPATH, bytes(_LONGEST_PATH)).rstrip(b"\0"))
     return f"/proc/{os.getpid()}/fd/{file.fileno()}"

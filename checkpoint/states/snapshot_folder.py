@@ -92,11 +92,11 @@ class SnapshotFolder:
             write(file)
 
     def saving(self, timeline: int, commit: int) -> contextlib.AbstractContextManager[BinaryIO]:
-        """Do the same with a context that has the new file."""
+        """Return a context with the open file of a new snapshot, which is written atomically as in `save`."""
         return self._writing(self.path(timeline, commit))
 
     def save_round(self, place: Place, before: Place, write: Callable[[BinaryIO], None]) -> Path:
-        """Do the same with the round that leads from one snapshot to the next, and return its path."""
+        """Write atomically the round that leads from one snapshot to the next, and return its path."""
         path = self._folder / f"{self.path(*place).stem}-after-{before[0]}-{before[1]}.round"
         with self._writing(path) as file:
             write(file)

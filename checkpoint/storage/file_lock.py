@@ -55,7 +55,7 @@ class FileLock:
         return True
 
     def wait(self, timeout_s: float) -> bool:
-        """Like `acquire`, but wait up to this long for the holder."""
+        """Try to acquire the lock for up to `timeout_s`, and return whether this object has it."""
         retrying = Retrying(
             stop=stop_after_delay(timeout_s),
             wait=wait_fixed(_POLL_S),

@@ -45,7 +45,7 @@ class S3Service:
         return S3Service(endpoint or "", region or "")
 
     def shareable(self) -> S3Service:
-        """Return it without any value that is not a plain address or name."""
+        """Return this service without any value that is not a plain address or name."""
         endpoint = self.endpoint if _ENDPOINT.fullmatch(self.endpoint) else ""
         return S3Service(endpoint, self.region if _REGION.fullmatch(self.region) else "")
 

@@ -51,7 +51,10 @@ def open_place(text: str) -> tuple[Any, str]:
 
 
 def _proxy_options(text: str) -> dict[str, Any]:
-    """Unlike most clients, aiohttp reads `http_proxy` and `no_proxy` only if it is told to."""
+    """Return the fsspec options that let an HTTP URL use the environment's proxy.
+
+    Unlike most clients, aiohttp reads `http_proxy` and `no_proxy` only if it is told to.
+    """
     from urllib.request import getproxies
 
     scheme = text.partition("://")[0] if "::" not in text.partition("/")[0] else text.split("::")[1].partition(":")[0]
@@ -62,7 +65,10 @@ def _proxy_options(text: str) -> dict[str, Any]:
 
 
 def open_public_place(text: str) -> tuple[Any, str]:
-    """Return the same for requests without credentials, as a stranger would make them. None is looked for."""
+    """Return the file system and the path of a URL for requests without credentials, as a stranger would make them.
+
+    No credentials are looked for.
+    """
     import fsspec
 
     scheme = text.partition("://")[0]

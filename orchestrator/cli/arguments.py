@@ -25,7 +25,7 @@ EPILOG = """examples:
 
 
 class _PrintVersions(argparse.Action):
-    """Unlike argparse's own action, this reads the packages' metadata only if it is asked to."""
+    """Prints the versions. Unlike argparse's own action, it reads the packages' metadata only if it is asked to."""
 
     def __call__(self, parser: argparse.ArgumentParser, options: object, value: object, name: object = None) -> None:
         from orchestrator.environment.installation.versions import version_line

@@ -61,7 +61,7 @@ class Commands:
         return command
 
     def add_action(self, name: str, handler: Handler, text: str, *examples: str) -> argparse.ArgumentParser:
-        """Like `add`, for an action of a command that exists."""
+        """Add an action to a command that exists, and return its parser. The arguments are those of `add`."""
         parent, _, word = name.rpartition(" ")
         if parent not in self._choices:
             self._choices[parent] = self[parent].add_subparsers(dest="action", required=True, metavar="ACTION")

@@ -69,7 +69,10 @@ def _of_rounds(config: RunConfig) -> dict[str, object]:
 
 
 def _of_milestones(config: RunConfig) -> dict[str, object]:
-    """Only a checkpoint that is written can be kept, so take an interval near the usual one that meets them all."""
+    """Return a default checkpoint interval that suits `checkpoint.keep_every_n`.
+
+    Only a checkpoint that is written can be kept, so it is an interval near the usual one that meets all milestones.
+    """
     usual = config.checkpoint.interval
     every = config.checkpoint.keep_every_n
     length = config.averaging.interval

@@ -59,7 +59,10 @@ def check_outside_job(what: str, place: str | Path, reason: str = DELETED) -> No
 
 
 def check_folder_outside_job(command: str) -> None:
-    """Do the same for a command that writes into the working directory, and has no argument for that."""
+    """Raise InJobFolderError if the working directory is that of a Ray job.
+
+    This is for a command that writes there, and has no argument for another folder.
+    """
     if uploaded_path("."):
         raise InJobFolderError(
             f"`tessera {command}` writes into the working directory, and Ray deletes that of a job. Change to another "

@@ -12,7 +12,7 @@ def digest(*parts: str | bytes) -> str:
 
 
 def digest_all(parts: Iterable[str | bytes]) -> str:
-    """Like `digest`, for a stream that does not fit into memory."""
+    """Return the hash that `digest` gives, for a stream of parts that does not fit into memory."""
     running = RunningDigest()
     for part in parts:
         running.add(part)

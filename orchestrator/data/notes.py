@@ -73,7 +73,10 @@ class Topic(StrEnum):
 
 @dataclass
 class Notes:
-    """For each topic and kind, a count and the first examples. There are few kinds, so it stays small."""
+    """What reading a corpus has taken, left out or changed.
+
+    For each topic and kind, it has a count and the first examples. There are few kinds, so it stays small.
+    """
 
     counts: dict[str, dict[str, tuple[int, list[str]]]] = field(default_factory=dict)
     """Can be stored as JSON."""

@@ -70,7 +70,7 @@ def completed(stored: Mapping[str, Any], covers: Callable[[str], bool] = lambda 
 
 
 def completed_sections(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Return the same for settings in sections.
+    """Return stored settings by section, with the meaning of those that they leave out; see `completed`.
 
     Nobody has left out those of `ALWAYS_HASHED` for their value: a ledger lacks them if they are not signed.
     """

@@ -223,7 +223,7 @@ class Telemetry:
 
     @property
     def awaited(self) -> str:
-        """For whom the run waits, if it waits for people."""
+        """The people for whom the run waits, as text; empty if it waits for nobody."""
         return "" if self.newest_status is None else awaited_members(self.newest_status)
 
     def decided(self, proven: ProvenDecision) -> None:

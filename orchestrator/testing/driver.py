@@ -122,7 +122,10 @@ class VirtualDriver:
         return outcome
 
     def _train(self, start: RunConfig) -> str:
-        """If the checkpoint to resume from turns out to be damaged, start again from the one before it."""
+        """Train the run.
+
+        If the checkpoint to resume from turns out to be damaged, start again from the one before it.
+        """
         is_chosen = self._asked.resumed is not None
         skip: frozenset[CheckpointId] = frozenset()
         while True:

@@ -108,7 +108,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        """As `call_soon`: a world has one thread."""
+        """Schedule a callback with `call_soon`, which is enough because a world has one thread."""
         return self.call_soon(callback, *args, context=context)
 
     def call_later(

@@ -52,7 +52,10 @@ class SimulatedLinks:
         self._condition = condition
 
     def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
-        """As over TCP: in order, and late instead of lost. Nothing arrives while a partition lasts."""
+        """Return a message's delay as over TCP: it arrives in order, and late instead of lost.
+
+        Nothing arrives while a partition lasts.
+        """
         at = self._network.ordered_arrival(self._now(), sender, receiver, nbytes, urgent=not bulk)
         return () if at is None else (at - self._now(),)
 
@@ -61,7 +64,7 @@ class SimulatedLinks:
         return self._network.transfer_s(sender, receiver, nbytes)
 
     def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
-        """As datagrams: messages can be lost, duplicated and reordered."""
+        """Return the delays of a gossip message as a datagram, which can be lost, duplicated and reordered."""
         return tuple(at - self._now() for at in self._network.arrivals(self._now(), sender, receiver))
 
     def cut(self, one: str, other: str) -> bool:

@@ -273,7 +273,7 @@ class AllChannelsFormat(Format):
 
     @property
     def rows(self) -> int:
-        """Of a token."""
+        """The number of rows of coefficients that one token has."""
         return -(-self.width // ROW)
 
     @property

@@ -23,7 +23,7 @@ class StepSizes(Protocol):
 
     @property
     def num_microbatches(self) -> int:
-        """Of a step."""
+        """The number of microbatches in a step."""
 
     @property
     def microbatch_size(self) -> int:
@@ -35,7 +35,7 @@ class StepSizes(Protocol):
 
     @property
     def validation_microbatches(self) -> int:
-        """Of a validation."""
+        """The number of microbatches in a validation."""
 
 
 def codec_steps(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages: int) -> CodecSteps:

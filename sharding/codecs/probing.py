@@ -136,7 +136,7 @@ def _counter_that_matters(part: Any, x_BTD: Tensor) -> str:
 
 
 class _RefusedError(Exception):
-    """Its message continues a sentence that begins with the codec's name."""
+    """A run cannot use a codec. The message continues a sentence that begins with the codec's name."""
 
 
 @contextlib.contextmanager

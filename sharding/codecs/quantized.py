@@ -47,7 +47,7 @@ class QuantizedCodec(Codec):
         return to_arrays(self.quantize(tensor))
 
     def quantize(self, tensor: Tensor) -> tuple[Tensor, ...]:
-        """Return the same as tensors that stay on the device."""
+        """Return the codes, ranges and offsets of a tensor, as tensors that stay on its device."""
         *rows, width = tensor.shape
         x_RNS = tensor.detach().float().reshape(-1, self.format.blocks(width), width // self.format.blocks(width))
         low_RN1 = x_RNS.amin(-1, keepdim=True).clamp_(max=0)

@@ -111,7 +111,7 @@ class Crossings:
 
     @property
     def calibrations(self) -> list[Calibration]:
-        """Of the boundaries that have one."""
+        """The calibrations of the boundaries that have one."""
         return [one.boundary.calibration for one in self._crossings if one.boundary.calibration is not None]
 
     def _cross(self, crossing: Crossing, _block: nn.Module, _inputs: object, output: Any) -> Tensor:

@@ -59,7 +59,9 @@ def _cut(here: slice, there: slice, size: int) -> Iterator[tuple[slice, slice]]:
 
 
 class CommonState:
-    """With several ranks, all of them must make the same calls.
+    """The start weights and the outer optimizer's state, which the replicas of a stage have in common.
+
+    With several ranks, all of them must make the same calls.
 
     Args:
         own: the weights and the inner optimizer's state of this replica. It begins without moments.
@@ -140,7 +142,7 @@ class CommonState:
         self.restore()
 
     def step(self, average: Tensor, lr: float, momentum: float, updates: int) -> None:
-        """Do so with Nesterov's momentum."""
+        """Take the outer step with Nesterov's momentum. The run then has had this many `updates`."""
         self._updates = float(updates)
         if self._is_pinned:
             self._step_on_card(average, lr, momentum)
@@ -258,7 +260,7 @@ class CommonState:
     def load_values(
         self, tensors: Iterable[tuple[SliceAddress, Tensor]], *, moments: bool, left_out: Collection[str] = ()
     ) -> None:
-        """Do so without a collective call, and without the start weights; see `NamedState.load`."""
+        """Replace the state without a collective call, and without the start weights; see `NamedState.load`."""
         outer = {tensor_name(self._outer_kind, name): name for name in self._shapes}
         missing = {tensor: name for tensor, name in outer.items() if tensor not in left_out}
         if self._custom is not None:

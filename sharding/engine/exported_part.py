@@ -42,7 +42,7 @@ class ExportedPart:
     """Whether they are the stage's whole vector, and not one rank's part of it."""
 
     def sum_of_squares(self) -> float:
-        """Return it as computed in float64."""
+        """Return the sum of the squares of the values, computed in float64."""
         return sum_of_squares(self.values)
 
     def rounded(

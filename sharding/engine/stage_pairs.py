@@ -31,7 +31,10 @@ LEADS = "leads"
 
 
 class StagePairs:
-    """Only the last stage of a preference-tuning run has a `loss`. The vector of the other stages stays zero."""
+    """A stage's part in preference tuning.
+
+    Only the last stage has a `loss`. The vector of the other stages stays zero.
+    """
 
     def __init__(
         self, passes: StagePasses, loss: PreferenceLoss | None, plan: PairPlan, work: StepWork, ranks: LocalRanks

@@ -17,7 +17,10 @@ from sharding.plan import loss_chunks
 
 
 class CappedHead(Head):
-    """It never has all logits either: the backward pass computes those of each chunk again. A `cap` of 0 is none."""
+    """A head whose logits have a soft cap or a bias.
+
+    Like `Head`, it never has all logits: the backward pass computes those of each chunk again. A `cap` of 0 is none.
+    """
 
     def __init__(self, model: ModelConfig, cap: float, *, bias: bool) -> None:
         super().__init__(model, ALONE)

@@ -34,7 +34,9 @@ from sharding.pretrained.names import is_adapter
 
 
 class GenericStage(StageModule):
-    """Its parameters are on the meta device until `build_stage` fills them. `device` is where it will compute.
+    """A stage made of transformers' modules.
+
+    Its parameters are on the meta device until `build_stage` fills them. `device` is where it will compute.
 
     Raises ValueError if this machine's transformers does not build the layers that `model.architecture` describes.
     """

@@ -88,7 +88,10 @@ class InitialValues:
         return self._completed(self._own[1][inner], name, shape)
 
     def _of_codec_end(self, name: str, shape: Sequence[int]) -> Tensor:
-        """Both sides of a boundary call the codec's class with the same seed, so they can begin alike."""
+        """Return the initial values of a parameter of a custom codec.
+
+        Both sides of a boundary call the codec's class with the same seed, so they can begin alike.
+        """
         _, layer, inner = name.split(".", 2)
         boundary = f"boundaries.{layer}"
         if self._own[0] != boundary:

@@ -69,7 +69,7 @@ class KernelShapes:
     def of(
         cls, model: ModelConfig, stage: StageSpec, group: TensorParallelGroup, tokens: int, z_loss: float, device: str
     ) -> KernelShapes:
-        """Return those of a rank whose microbatches have this many tokens, and which computes in `model.dtype`."""
+        """Return the shapes of a rank whose microbatches have this many tokens, and which computes in `model.dtype`."""
         heads = group.share(model.num_heads)
         has_chunks = stage.head and group.size == 1 and tokens * model.vocab_size > loss_chunks.FEW_LOGITS
         return cls(

@@ -280,7 +280,7 @@ class WholeState:
         self._state = OptimizerState(optimizer, parameters, lambda entry: can_save(entry.value))
 
     def save(self) -> Tensor:
-        """Return it as one vector, which `torch.load` reads without unpickling anything."""
+        """Return the optimizer's state as one vector, which `torch.load` reads without unpickling anything."""
         return pack(self._state.read(repeats=False))
 
     def load(self, vector: Tensor) -> None:
@@ -325,7 +325,7 @@ def _settings(group: Group) -> Group:
 
 
 def _on_device(values: dict[str, Any], device: torch.device) -> dict[str, Any]:
-    """As in torch's `load_state_dict`, a step count stays on the CPU."""
+    """Return a state with its tensors on a device. As in torch's `load_state_dict`, a step count stays on the CPU."""
     return {
         key: value if key == "step" else tree_map_only(Tensor, lambda tensor: tensor.to(device), value)
         for key, value in values.items()

@@ -69,7 +69,10 @@ def _changed(custom: CustomOptimizer, shapes: Mapping[str, tuple[int, ...]]) -> 
 
 
 def _unfit_attributes(custom: CustomOptimizer) -> set[str]:
-    """Return those that have other objects, or values of several weights, which another layout could not divide."""
+    """Return the attributes of a custom optimizer that cannot be saved.
+
+    They have objects that `can_save` refuses, or values of several weights, which another layout could not divide.
+    """
     unfit = set()
     rooms = []
     for shapes in (SAMPLES, {MATRIX: SAMPLES[MATRIX]}):

@@ -260,7 +260,7 @@ def _byte_table(kind: str, dtype: torch.dtype, device: torch.device) -> Tensor:
 def _kept_blocks(
     pieces: Iterable[tuple[range, Items]], columns: slice | None, wanted: range
 ) -> Iterator[tuple[slice, Items]]:
-    """Of the blocks in these columns, yield those with the wanted numbers, and their places among them."""
+    """Yield the blocks in these columns that have the wanted numbers, with their places among the wanted ones."""
     first = 0
     for rows, items in pieces:
         blocks = items if columns is None else items.reshape(len(rows), -1)[:, columns].ravel()

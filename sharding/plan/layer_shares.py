@@ -33,7 +33,7 @@ class LayerShares:
 
     @staticmethod
     def of(model: ModelConfig, layout: LayoutConfig) -> LayerShares:
-        """Return those of a run. Raises ValueError like `partition`."""
+        """Return the layers' shares for a run's model and layout. Raises ValueError like `partition`."""
         sizes = (embedding_parameters(model), *layer_parameters(model), head_parameters(model))
         stages = partition(model, layout.stages, layout.layers_per_stage)
         total = parameter_count(model)

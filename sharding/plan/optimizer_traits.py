@@ -84,14 +84,17 @@ MAX_STATE = 1e6
 
 
 def traits(config: OptimizerConfig) -> Traits:
-    """Return those of a config's optimizer. Raises PartError for an unknown name or a malformed description."""
+    """Return the traits of a config's optimizer. Raises PartError for an unknown name or a malformed description."""
     if config.name in INNER:
         return INNER[config.name](config)
     return _described("optimizer", config.name, config.description)
 
 
 def outer_traits(averaging: AveragingConfig) -> Traits:
-    """Return those of the outer optimizer, which has no state without local steps. Raises PartError likewise."""
+    """Return the traits of the outer optimizer, which has no state without local steps.
+
+    Raises PartError for an unknown name or a malformed description.
+    """
     if not averaging.has_local_steps:
         return Traits(0, 0)
     if averaging.outer_optimizer in OUTER:

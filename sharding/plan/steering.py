@@ -81,7 +81,10 @@ class StepSettings:
     averaging: AveragingConfig
 
     def with_values(self, values: Mapping[str, Any]) -> StepSettings:
-        """Return them with other values. The mix and the keys of `checkpoint` belong to none of these sections."""
+        """Return these settings with other values.
+
+        The mix and the keys of `checkpoint` belong to none of the sections.
+        """
         sections = dict(vars(self))
         for key, value in values.items():
             section, _, name = key.partition(".")
@@ -102,7 +105,7 @@ class History:
     """Samples that are left out when the run reaches them: the first one of each range, and one past its last."""
 
     def to_text(self) -> str:
-        """Return it as JSON; empty if nothing was changed."""
+        """Return the history as JSON; empty if nothing was changed."""
         skips = {"skips": self.skips} if self.skips else {}
         return json.dumps({"values": self.values, "mixes": self.mixes, **skips}, sort_keys=True) if self else ""
 
@@ -149,11 +152,11 @@ class Steering:
 
     @classmethod
     def of(cls, sections: Sections, codec_steps: CodecSteps | None = None) -> Steering:
-        """Return that of a run from its first step on, without changes."""
+        """Return the steering of a run from its first step on, without changes."""
         return cls(StepSettings(sections.optimizer, sections.train, sections.averaging), codec_steps or CodecSteps())
 
     def after(self, changes: Iterable[Change]) -> Steering:
-        """Return it with these changes in place of its own."""
+        """Return this steering with the given changes in place of its own."""
         return replace(self, changes=tuple(changes))
 
     def __bool__(self) -> bool:
@@ -197,7 +200,10 @@ class Steering:
         return self._span(step).history
 
     def rolled_back(self, commit: int) -> Steering:
-        """Return it after a rollback to a commit. A skip keeps its samples, since those have caused its spike."""
+        """Return the steering after a rollback to a commit.
+
+        A skip keeps its samples, since those have caused its spike.
+        """
         changes = list(self.changes)
         for number, change in enumerate(changes):
             if change.skipped and change.step > commit:

@@ -54,7 +54,7 @@ class WeightFiles:
 
     @property
     def names(self) -> list[str]:
-        """Of all files, in the order of their hashes."""
+        """The names of all weight files, in the order of their hashes."""
         return sorted(set(self.index.values())) or [SINGLE]
 
     def pin(self) -> str:

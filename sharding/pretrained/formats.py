@@ -46,7 +46,10 @@ def quantization_settings(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _compressed(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Of several schemes, the widest one stands for the model, so that no estimate of memory is too low."""
+    """Return the settings for a model that compressed-tensors has quantised.
+
+    Of several schemes, the widest one stands for the model, so that no estimate of memory is too low.
+    """
     if (given.get("sparsity_config") or {}).get("format", "dense") != "dense":
         raise _refusal("compressed-tensors' sparse formats")
     if given.get("transform_config"):

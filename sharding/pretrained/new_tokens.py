@@ -23,7 +23,7 @@ ENDS = 512
 
 
 def untrained_rows(table: TensorSource, tokens: Collection[int], special: Collection[int]) -> list[int]:
-    """Return those of `tokens` whose row of an embedding or a head was never trained. Raises PretrainedError.
+    """Return the `tokens` whose row of an embedding or a head was never trained. Raises PretrainedError.
 
     All tokens that a pretraining never meets get the same gradient in the head, so their rows become nearly equal. In
     the embedding they get none, and decay to zero. Only the `special` tokens and the vocabulary's ends are read.

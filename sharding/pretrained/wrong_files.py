@@ -36,6 +36,6 @@ def read_small(stream: BinaryIO, limit: int, size: int = 0) -> bytes:
 
 
 def read_small_file(path: Path, limit: int) -> bytes:
-    """Do the same for a file of this machine. Raises WrongFileError, OSError."""
+    """Return all bytes of a local file that is expected to be small. Raises WrongFileError, OSError."""
     with path.open("rb") as stream:
         return read_small(stream, limit, path.stat().st_size)

@@ -45,7 +45,10 @@ def choose_tokens(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: S
 
 
 def chosen_on_device(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: Sequence[int]) -> Tensor:
-    """Do the same, and return a tensor. It waits for no GPU, apart from those that lack float64."""
+    """Return a tensor with a token id for each row, as `choose_tokens` chooses them.
+
+    It waits for no GPU, apart from those that lack float64.
+    """
     if not logits_RV.is_cpu and accelerator(logits_RV.device).has_float64:
         return chosen_together(logits_RV.float(), rules, positions)
     size = logits_RV.shape[1]

@@ -107,7 +107,7 @@ class MemberRecord:
 
     @property
     def credential(self) -> bytes:
-        """Its certificates."""
+        """The member's certificates."""
         return bytes(unpack_list(self.wire)[3])
 
 

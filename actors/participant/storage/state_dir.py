@@ -79,7 +79,10 @@ def joined_folder(run_id: str, name: str) -> Path:
 
 
 def joined_folders(run_id: str) -> list[Path]:
-    """Return those of a run, or of all runs for an empty id. An id such as `club/Ada` also names the participant."""
+    """Return the folders of a run's participants that have joined from this machine, or of all runs for an empty id.
+
+    An id such as `club/Ada` also names the participant.
+    """
     found = joined_folder("", "").glob("*/*")
     return sorted(path for path in found if run_id in ("", path.parent.name, f"{path.parent.name}/{path.name}"))
 

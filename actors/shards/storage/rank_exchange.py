@@ -94,7 +94,10 @@ class RankExchange:
             raise RuntimeError(_RANK_LOST) from error
 
     def _receive(self, connection: Connection) -> Any:
-        """It waits as long as the other rank lives and works. The step protocol has the deadline, by the size."""
+        """Return the next message of another rank.
+
+        The wait lasts as long as that rank lives and works. The step protocol has the deadline, by the size.
+        """
         try:
             return connection.recv()
         except (EOFError, OSError) as error:  # callers take an OSError for a fault of the disk
@@ -141,6 +144,9 @@ def _accept(own: OwnState, drawn: bytes) -> list[Connection]:
 
 
 def _address(name: bytes) -> str:
-    """On Linux it needs no file, so a full disk does not matter, and a killed process leaves nothing."""
+    """Return the address of the ranks' socket.
+
+    On Linux it needs no file, so a full disk does not matter, and a killed process leaves nothing.
+    """
     folder = "\0" if sys.platform == "linux" else "/tmp/"
     return f"{folder}tessera-ranks-{name.hex()}"

@@ -140,7 +140,7 @@ def join_codes(codes: Bytes, bits: int) -> Bytes:
 
 @compiled("f8(Array(f4, 1, 'C', True))", fastmath={"reassoc"})
 def sum_of_squares(values: Float32) -> float:
-    """Return it as computed in float64, in any order."""
+    """Return the sum of the squares of the values, computed in float64 and in any order."""
     total = 0.0
     for i in range(len(values)):
         total += np.float64(values[i]) * np.float64(values[i])

@@ -40,7 +40,7 @@ class CheckOrder:
 
 @dataclass(frozen=True)
 class CheckRequest(StepMessage):
-    """From the witness to the twin."""
+    """The witness asks the twin to carry out a check."""
 
     is_direct = True
 
@@ -50,7 +50,7 @@ class CheckRequest(StepMessage):
 
 @dataclass(frozen=True)
 class RecordRequest(StepMessage):
-    """From the twin to the other neighbour: it needs what has crossed that neighbour's boundary."""
+    """The twin asks the checked member's other neighbour for what has crossed that neighbour's boundary."""
 
     is_direct = True
 
@@ -60,7 +60,7 @@ class RecordRequest(StepMessage):
 
 @dataclass(frozen=True)
 class Recorded(StepMessage):
-    """From a neighbour to the twin: a message that has crossed a boundary of its stage, with its tensors beside it."""
+    """A neighbour gives the twin a message that has crossed a boundary of its stage. The tensors travel beside it."""
 
     channel = Channel.BOUNDARY
 
@@ -75,7 +75,7 @@ class Recorded(StepMessage):
 
 @dataclass(frozen=True)
 class RecordMissing(StepMessage):
-    """From a neighbour to the twin: it has not kept that."""
+    """A neighbour tells the twin that it has not kept the record which the check needs."""
 
     is_direct = True
 
@@ -85,7 +85,7 @@ class RecordMissing(StepMessage):
 
 @dataclass(frozen=True)
 class CheckResult(StepMessage):
-    """From the twin to the witness. It has no findings if the twin cannot compute them."""
+    """The twin reports a check to the witness. There are no findings if the twin cannot compute them."""
 
     is_direct = True
 

@@ -63,7 +63,7 @@ class Record:
 
     @property
     def nbytes(self) -> int:
-        """Of its tensors."""
+        """The bytes of all tensors in this record."""
         return sum(
             array.nbytes for one in (self.given, self.sent, self.gradient, self.returned) for array in one.tensors
         )

@@ -209,7 +209,7 @@ class Witness(Part, PassWatch):
         return True
 
     def dropped(self, index: int) -> None:
-        """Its record is no longer needed here."""
+        """Forget the record of a microbatch that is no longer needed here."""
         self._records.drop(index)
 
     def drained(self) -> None:
@@ -501,7 +501,7 @@ SAMPLED = 256
 
 
 class Sizes:
-    """Of the activations that arrive, or of the gradients."""
+    """The recent sizes of the activations that arrive, or of the gradients, by which an unusual one is recognised."""
 
     def __init__(self) -> None:
         self._usual: deque[float] = deque(maxlen=KEPT)
@@ -519,7 +519,10 @@ class Sizes:
 
 
 class Turns(Sizes):
-    """Of the tensors' means. Tokens of all microbatches have much in common, which noise and flipped ones lack."""
+    """The recent changes of direction of the tensors' means.
+
+    Tokens of all microbatches have much in common, which noise and flipped ones lack.
+    """
 
     def is_unusual(self, value: float) -> bool:
         """Whether a value is a reason for a check."""
@@ -544,7 +547,7 @@ class Repeats:
 
 
 class Losses(Sizes):
-    """Of the microbatches that pass."""
+    """The recent losses of the microbatches that pass, by which an unusual one is recognised."""
 
     def is_unusual(self, value: float) -> bool:
         """Whether a value is a reason for a check."""

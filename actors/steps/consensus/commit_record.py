@@ -162,7 +162,7 @@ class StepProfile:
     """The same for tensors on their way to it."""
 
     def without_directions(self) -> StepProfile:
-        """Return it without the figures of each direction, which only flowing rounds use."""
+        """Return this profile without the figures of each direction, which only flowing rounds use."""
         return replace(self, down_bytes_per_s=0.0, sending=0.0, receiving=0.0)
 
     @property

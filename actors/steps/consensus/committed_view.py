@@ -43,7 +43,7 @@ class Voter:
 
     @cached_property
     def canonical(self) -> bytes:
-        """Its part of a view's digest. It is kept, as most members stay when the view changes."""
+        """This voter's part of a view's digest. It is cached, as most members stay when the view changes."""
         return canonical(self)
 
 

@@ -179,7 +179,7 @@ class Decision:
         return next((one.step_id for one in self.pardons if one.peer == peer), -1)
 
     def newly_convicted(self, before: Decision) -> list[str]:
-        """Return those who are convicted now, and were not at an earlier decision."""
+        """Return the peers that are convicted in this decision, and were not in an earlier one."""
         return [peer for peer in self.convicted if peer not in before._convicted]
 
     def is_barred(self, peer: str) -> bool:
@@ -296,12 +296,12 @@ class Decision:
         return replace(self, record=record, holders=holders, thin=None, **values).remember(roster=roster)
 
     def with_details(self, details: Details) -> Decision:
-        """Return it with these details. Its digest shows whether they are its own."""
+        """Return this decision with the given details. Its digest shows whether they are its own."""
         whole = replace(self, record=details.record, receipts=details.receipts, omitted_details=b"")
         return whole.remember(details=details, **self._remembered("roster", "view"))
 
     def without_details(self) -> Decision:
-        """Return it as members without a vote have it. It keeps its digest."""
+        """Return this decision as members without a vote have it, without its details. It keeps its digest."""
         if self.details is None or self.signed_whole:
             return self
         short = replace(self, record=summary(self.details.record), receipts={}, omitted_details=self.details.digest)

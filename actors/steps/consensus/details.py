@@ -37,7 +37,7 @@ class Details:
 
     @cached_property
     def packed(self) -> bytes:
-        """As they travel. Names and hashes repeat, so compression halves them."""
+        """The details as they travel. Names and hashes repeat, so compression halves them."""
         return zlib.compress(msgpack.packb(_CONVERTER.pack(self, Budget())), 1)
 
 

@@ -61,7 +61,7 @@ class PartFinding:
 
 @dataclass(frozen=True)
 class Evidence:
-    """Against one member: its answer and what twins have found, or findings about its parts."""
+    """The evidence against one member: its answer and what twins have found, or findings about its parts."""
 
     peer: str
     answer: SignedAnswer | None = None
@@ -70,7 +70,7 @@ class Evidence:
 
     @property
     def step_id(self) -> int:
-        """Of the earliest step or round that it is about."""
+        """The id of the earliest step or round that the evidence is about."""
         return self.answer.step_id if self.answer else min((one.step_id for one in self.parts), default=0)
 
 

@@ -273,7 +273,7 @@ class PaxosInstance:
 
     @property
     def voters_ahead(self) -> set[str]:
-        """Those that have rejected this member's ballot for a higher one, but are too few to be believed."""
+        """The voters that have rejected this member's ballot for a higher one, but are too few to be believed."""
         return {peer for peer, ballot in self._rejected_by.items() if ballot > self.promised}
 
     # Proposer

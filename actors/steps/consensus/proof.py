@@ -278,7 +278,7 @@ class DecisionProofs:
         return tuple(known[number] for number in sorted(known) if slot < number < newest)
 
     def missed(self, view: CommittedView, earlier: Iterable[ProvenDecision]) -> Iterator[ProvenDecision]:
-        """Yield those of the earlier decisions that are proven, beginning with a known view."""
+        """Yield the earlier decisions whose proofs hold, beginning with a known view."""
         for one in earlier:
             if self.proves(view, one):
                 view = one.decision.view

@@ -167,7 +167,10 @@ class Size:
 
     @property
     def weight(self) -> int:
-        """Its bytes, or more if the entries would run out first: values fit together up to a weight of `MAX_BYTES`."""
+        """The value's bytes, or more if the entries would run out first.
+
+        Values fit together up to a weight of `MAX_BYTES`.
+        """
         return max(self.nbytes, self.entries * (MAX_BYTES // MAX_ENTRIES))
 
 

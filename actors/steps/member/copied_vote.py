@@ -33,7 +33,10 @@ TURN_HEARTBEATS = 4
 
 
 class CopiedVote(Part):
-    """It acts only in a process that has started with a copied vote, or whose seat a later generation has taken."""
+    """The part that deals with a copied vote.
+
+    It acts only in a process that has started with one, or whose seat a later generation has taken.
+    """
 
     def __init__(
         self,
@@ -66,7 +69,7 @@ class CopiedVote(Part):
         self._look_later()
 
     def peer_lost(self, peer: str) -> None:
-        """It may return with another decision."""
+        """Stop counting the time without progress, because the lost peer may return with another decision."""
         self._stuck_since = math.inf
 
     @on_event(MachinesExpelled)

@@ -330,7 +330,10 @@ class _Wanted:
 
 
 class DetailsTransfer(Part):
-    """It has no timer, as it also works after the end of the run: `DetailsWanted` is repeated until it is answered."""
+    """The part that transfers the details of commits.
+
+    It has no timer, as it also works after the end of the run: `DetailsWanted` is repeated until it is answered.
+    """
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)

@@ -118,7 +118,7 @@ class LeaderElection(Part):
 
     @on_message(RemoveVoters)
     def remove_voters(self, peer: str, message: RemoveVoters) -> None:
-        """Those that are left decide the slot, under another leader."""
+        """Follow the owner's removal of voters. The remaining voters decide the slot, under another leader."""
         if self._quorum.remove_voters(message):
             self._leader.stop()
             self.replace_leader()
@@ -289,7 +289,7 @@ class Quorum(Part):
         self._repeat_later()
 
     def peer_lost(self, peer: str) -> None:
-        """Its vote may be missing."""
+        """Review the quorum, which may now lack the lost peer's vote."""
         self.review()
 
     def vote_resumed(self) -> None:
@@ -297,7 +297,7 @@ class Quorum(Part):
         self.review()
 
     def peer_up(self, peer: str) -> None:
-        """It may have missed the removal."""
+        """Send a peer that is back any removal of voters that it may have missed, and review the quorum."""
         for removal in self._context.proofs.removals if self._context.view.removed else ():
             self._context.greet(peer, removal)
         self.review()
@@ -345,7 +345,10 @@ class AbsentVoters(Part):
         return (HOSTED_TIMEOUTS if setup.members_return else ABSENT_TIMEOUTS) * setup.min_timeout_s
 
     def _is_absent(self, peer: str) -> bool:
-        """Before the first decision, the founders of a run are awaited for as long as they need."""
+        """Whether a member is neither reachable nor known to be gone.
+
+        Before the first decision, the founders of a run are awaited for as long as they need.
+        """
         peers = self._context.peers
         view = self._context.view
         return not (peer in peers.reachable or peer in peers.gone) and view.number > 0 and view.member(peer) is not None

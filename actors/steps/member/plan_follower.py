@@ -86,7 +86,10 @@ class PlanFollower(Part):
         self._ready = None
 
     def decided(self, change: DecisionChange) -> None:
-        """Until the leader's first plan, those that prepared the commit work on the next step."""
+        """Bring the plan up to date with a decision.
+
+        Until the leader's first plan, those that prepared the commit work on the next step.
+        """
         plan = self._context.plan
         plan.last_order = (self._context.paxos.slot, 0, 0)
         if change.ends_work:

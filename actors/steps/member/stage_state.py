@@ -80,7 +80,10 @@ class StageState(Part):
 
     @on_event(events.TokensUnreadable, events.TokensReadable)
     def store_changed(self, event: events.TokensUnreadable | events.TokensReadable) -> None:
-        """While the corpus's store fails, others originate the microbatches, or the run pauses."""
+        """Note whether the corpus can be read.
+
+        While the corpus's store fails, others originate the microbatches, or the run pauses.
+        """
         context = self._context
         context.held.data_ok = isinstance(event, events.TokensReadable)
         if isinstance(event, events.TokensUnreadable):

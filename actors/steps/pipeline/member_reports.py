@@ -454,7 +454,7 @@ class StageAttempts:
         self._void = order
 
     def taking_part(self, workers: Sequence[str]) -> list[str]:
-        """Return those of a stage's workers that are in its newest attempt; none unless a founder is among them."""
+        """Return the workers of a stage that are in its newest attempt; none unless a founder is among them."""
         orders = {peer: self._reached[peer].order for peer in workers if peer in self._reached}
         newest = max((order for peer, order in orders.items() if self._is_founder(peer)), default=None)
         return [peer for peer, order in orders.items() if order == newest]

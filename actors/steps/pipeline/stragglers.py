@@ -124,7 +124,10 @@ class StragglerWatch(Generic[Key]):
                 self._begun[origin] += 1
 
     def _straggler(self, segment: Segment, share: float) -> Straggler:
-        """After t seconds, each microbatch that waits is expected to take t / (those that have returned + 1)."""
+        """Return a segment as a straggler, with the time until which the step waits for it.
+
+        After t seconds, each microbatch that waits is expected to take t / (those that have returned + 1).
+        """
         since, done = self._shared[segment]
         step_s = (since - self._began) / done * self._microbatches / share
         waiting = sum(segment in segments(route) for route in self._open.values())

@@ -128,7 +128,10 @@ class CheckpointSaver(Part):
             self.stores_changed()
 
     def shards_built(self) -> None:
-        """In a club, list the store. All members may have been off since a checkpoint that no decision names."""
+        """In a club, list the store's checkpoints once the shards are built.
+
+        All members may have been off since a checkpoint that no decision names.
+        """
         if self._context.setup.members_return and self._context.setup.checkpoint_interval:
             self._lists_again = True
             self._context.out.append(effects.ListCheckpoints())

@@ -501,7 +501,7 @@ class StateFetcher(Part):
         return True
 
     def decided(self, change: DecisionChange) -> None:
-        """After a rollback, what is being fetched is useless."""
+        """End the fetch after a rollback, which makes what is being fetched useless."""
         if change.rolled_back:
             self.parameters_ready()
 

@@ -34,7 +34,7 @@ class HoldingRecord(Part):
             self._write()
 
     def peer_lost(self, peer: str) -> None:
-        """It may not have written."""
+        """Write the record, in case the lost peer should have written it and has not."""
         self._write()
 
     def stores_changed(self) -> None:

@@ -48,7 +48,10 @@ class LocalSnapshots(Part):
 
     @on_event(SnapshotsListed)
     def listed(self, event: SnapshotsListed) -> None:
-        """These are on the disk. If the one that is being restored is not among them, it could not be read."""
+        """Note which snapshots are on the disk.
+
+        If the one that is being restored is not among them, it could not be read.
+        """
         context = self._context
         context.saved.snapshots = event.snapshots
         self.tidy()

@@ -223,7 +223,7 @@ class ReturningStages(LostStageWatch):
 
 
 class ReturningLabs(ReturningStages):
-    """Also waits for each absent lab whose disk may save steps; see `awaited_disks`."""
+    """Waits like `ReturningStages`, and also for each absent lab whose disk may save steps; see `awaited_disks`."""
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)

@@ -136,7 +136,7 @@ class StateProvider(Part):
         return self._context.is_holder(self._context.me.peer_id)
 
     def peer_up(self, peer: str) -> None:
-        """It may have asked for something."""
+        """Serve the open requests, since the peer that is now reachable may have made one."""
         self.serve()
 
     def parameters_ready(self) -> None:

@@ -52,7 +52,7 @@ class NoRollback:
 
 
 def lost_stages(context: StepContext, member_reports: MemberReports, missing: Collection[int]) -> list[int]:
-    """Return those of the missing stages whose parameters no member can hold any more.
+    """Return the missing stages whose parameters no member can hold any more.
 
     A member may hold them if it cannot be reached or has not reported yet, if it was excluded from this step, or if it
     has the commit on its disk. In a run with holders, contributors do not count.

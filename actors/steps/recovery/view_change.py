@@ -459,14 +459,14 @@ class EmptyStages(Part):
             self._count_founders(decision.assignments[peer][-1])
 
     def peer_lost(self, peer: str) -> None:
-        """It may have been the last one."""
+        """Note the time if the lost peer was the last trusted member of its stage."""
         self._founder_changed(peer)
         member = self._context.view.member(peer)
         if member is not None and is_trusted_source(self._context, peer) and self._is_empty(member.stage):
             self._context.times.stage_lost_at[member.stage] = self._context.now
 
     def peer_up(self, peer: str) -> None:
-        """It may bring its stage back."""
+        """Stop counting a stage as lost if the peer that is back is a trusted member of it."""
         self._founder_changed(peer)
         if (member := self._context.view.member(peer)) is not None and is_trusted_source(self._context, peer):
             self._context.times.stage_lost_at.pop(member.stage, None)

@@ -137,12 +137,12 @@ class WeightFetcher(Part):
         self._next()
 
     def peer_lost(self, peer: str) -> None:
-        """It provides nothing any more."""
+        """Forget the answer of a lost peer, which provides nothing any more, and go on without it."""
         if self._answers.pop(peer, None) is not None:
             self._next()
 
     def peer_forgotten(self, peer: str) -> None:
-        """It has been gone for long."""
+        """Forget the faults of a peer that has been gone for long."""
         self._faults.pop(peer, None)
 
     # Choosing

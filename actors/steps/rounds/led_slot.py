@@ -495,7 +495,10 @@ class Disruptions:
         return True
 
     def overdue(self, peers: Iterable[str]) -> None:
-        """These workers may hold up the step. One that has displaced another replica changes places with it."""
+        """Deal with late workers, which may hold up the step.
+
+        One that has displaced another replica changes places with it.
+        """
         reports = self._member_reports
         waiting = {reports.stage_of(peer) for peer in reports.disconnected} if self._context.view.tolerated else set()
         for peer in peers:

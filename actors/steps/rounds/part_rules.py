@@ -140,7 +140,7 @@ class PartRules(Part, ABC):
 
 
 class ExactPartRules(PartRules):
-    """In an exact round, all parts are added as they are."""
+    """The rules of an exact round, in which all parts are added as they are."""
 
     lone_replica_keeps_gradient = True
 

@@ -105,7 +105,10 @@ class RoundWork(Part, ABC):
 
     @abstractmethod
     def follow_plan(self) -> None:
-        """Those are forgotten: take an inner step if one is due."""
+        """Take an inner step if one is due.
+
+        The worker has by now forgotten the microbatches that the plan leaves out.
+        """
 
     def after_plan(self) -> None:
         """The microbatches that have waited for the plan have begun."""
@@ -279,7 +282,7 @@ class ExactWork(RoundWork):
         return self._worker.seen_work()
 
     def awaits_plan(self, message: Forward) -> bool:
-        """Among friends, an activation may overtake its plan."""
+        """Whether an activation has to wait for its plan. It may overtake the plan unless the run tolerates liars."""
         return bool(self._context.view.tolerated) and message.route.plan > self._context.plan.last_plan
 
     def arrived(self, message: Forward) -> None:
@@ -296,12 +299,12 @@ class ExactWork(RoundWork):
             self._learn_speed()
 
     def counted(self, index: int, loss: float) -> None:
-        """Only whole microbatches count for the speed."""
+        """Add a counted microbatch to the measured speed. Only whole microbatches count for it."""
         self._tokens += self._context.setup.tokens_per_microbatch
         self._learn_speed()
 
     def after_count(self) -> None:
-        """It may have been the step's last microbatch here."""
+        """Count a microbatch for the inner step, and end the step if this was its last one here."""
         self._inner_steps.count()
         self._inner_steps.was_exported |= self._worker.queue.paused  # the export that follows moves the weights
         self._end_step_if_done()

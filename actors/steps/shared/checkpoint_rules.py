@@ -87,7 +87,10 @@ def known_manifests(context: StepContext) -> dict[tuple[int, int], bytes]:
 
 
 def manifests_to_name(context: StepContext, last_commit: int | None = None) -> tuple[NamedManifest, ...]:
-    """Return those that the next decision names. `last_commit`: to which it returns."""
+    """Return the manifests that the next decision names.
+
+    If it rolls back, `last_commit` is the commit to which it returns.
+    """
     named = [(*place, one) for place, one in known_manifests(context).items()]
     return tuple(one for one in named if last_commit is None or one[1] <= last_commit)[-MAX_MANIFESTS:]
 

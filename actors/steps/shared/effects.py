@@ -71,7 +71,7 @@ class Cheat:
 
 @dataclass(frozen=True)
 class Steer:
-    """These are all changes of the run's settings. New shards get them before any work. Nothing answers it."""
+    """Give the shards all changes of the run's settings. New shards get them before any work. No event answers it."""
 
     changes: tuple[Change, ...]
 

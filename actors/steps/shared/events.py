@@ -48,7 +48,7 @@ class TokensUnreadable:
 
 @dataclass(frozen=True)
 class TokensReadable:
-    """It works again."""
+    """The corpus's store works again after a `TokensUnreadable`."""
 
 
 @dataclass(frozen=True)
@@ -224,7 +224,7 @@ class ParametersHashed:
 
 @dataclass(frozen=True)
 class SnapshotsListed:
-    """These snapshots of this stage are on the local disk."""
+    """The snapshots of this participant's stage on the local disk have been listed."""
 
     snapshots: frozenset[tuple[int, int]]
     """(Timeline, commit)."""

@@ -175,7 +175,7 @@ class CheckFindings:
 
 
 class ReduceTree(Protocol):
-    """Through which replicas each chunk of an all-reduce reaches its owner. Replicas are named by their places."""
+    """The tree along which each chunk of an all-reduce reaches its owner. Replicas are named by their places."""
 
     @property
     def sides(self) -> tuple[int, ...]:
@@ -192,7 +192,7 @@ class ReduceTree(Protocol):
         """Return the level on which a replica passes a chunk on, and to whom; None for the owner."""
 
     def children(self, place: int, chunk: int) -> dict[int, int]:
-        """Return those that pass a chunk on to a replica -> on which level."""
+        """Return the replicas that pass a chunk on to the one at `place`, each with the level on which it does so."""
 
 
 class MeshPolicy:

@@ -551,7 +551,7 @@ class StepContext:
         return bool(stages) and stages[-1] not in decision.reserved
 
     def without_idle_spares(self, peers: Iterable[str]) -> list[str]:
-        """Return those of the given members that should work: spares only if no other replica serves their stage."""
+        """Return the given members that should work: spares only if no other replica serves their stage."""
         able = list(peers)
         spares = set(self.decision.spares)
         if not spares:

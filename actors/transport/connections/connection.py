@@ -144,7 +144,7 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def socket(self) -> socket.socket | None:
-        """Its socket, which belongs to asyncio; None if it is closed."""
+        """The connection's socket, which belongs to asyncio; None if it is closed."""
         return None if self._transport is None else self._transport.get_extra_info("socket")
 
     @property

@@ -76,7 +76,7 @@ class PieceSource(Protocol):
 
     @property
     def shaped_lane(self) -> Lane:
-        """Its lane, which decides its priority."""
+        """The connection's lane, which decides its priority."""
 
     @property
     def blocked(self) -> bool:

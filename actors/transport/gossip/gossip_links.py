@@ -353,8 +353,10 @@ class GossipLinks:
                 connection.close()
 
     def _preference(self, connection: GossipConnection) -> bool:
-        """Both sides keep the connection that the smaller id dialled, and of two such the later (the sort is
-        stable)."""
+        """Return the sort key by which both sides keep the same connection.
+
+        It is the one that the smaller id dialled, and of two such the later, because the sort is stable.
+        """
         return connection.dialled != (self._own_id < connection.peer_id)
 
     def _close_duplicates(self, peer_id: str) -> None:

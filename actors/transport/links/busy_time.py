@@ -140,7 +140,10 @@ class DownloadTime(LineTime):
         return 0.0 if self._proven_rate > 2 * rate else rate
 
     def fade(self) -> None:
-        """Also begin the windows anew, so that a link that has fallen or recovered shows in the very next round."""
+        """Halve the weight of all transfers so far, and begin the windows anew.
+
+        A link that has fallen or recovered then shows in the very next round.
+        """
         super().fade()
         self._proven_rate = 0.0
         self._window_s = FIRST_WINDOW_S

@@ -35,7 +35,7 @@ class Liveness:
         """The loss was reported; False again when the link forms."""
 
     def on_up(self, now: float) -> None:
-        """Both lanes work."""
+        """Mark the peer as up, now that both lanes work."""
         self.up = True
         self.lost = False
         self._broken_at = None

@@ -39,7 +39,7 @@ class LinkConditions(Protocol):
         """Return how long the bytes of a message take: on the sender's uplink or the receiver's downlink."""
 
     def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
-        """The same for a gossip message."""
+        """Return the delays after which a gossip message arrives: none if it is lost, two if it arrives twice."""
 
     def cut(self, one: str, other: str) -> bool:
         """Whether a partition is between two running peers."""
@@ -70,7 +70,7 @@ class PerfectConditions:
     """Implements `LinkConditions` without delays and losses."""
 
     def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
-        """At once."""
+        """Return one delay of zero: the message arrives once, and at once."""
         return (0.0,)
 
     def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
@@ -78,7 +78,7 @@ class PerfectConditions:
         return 0.0
 
     def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
-        """At once."""
+        """Return one delay of zero: the gossip message arrives once, and at once."""
         return (0.0,)
 
     def cut(self, one: str, other: str) -> bool:
@@ -86,7 +86,7 @@ class PerfectConditions:
         return False
 
     def notice_s(self, observer: str, peer: str, *, up: bool, vanished: bool) -> float:
-        """At once."""
+        """Return zero: every change is noticed at once."""
         return 0.0
 
     def refuses(self, peer: str) -> bool:

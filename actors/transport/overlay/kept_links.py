@@ -126,7 +126,10 @@ class KeptLinks:
         return Surplus(ordered[self._kept :], refused, sum(self._refused_at[peer] < now - LEAVE_S for peer in beyond))
 
     def _rank(self, peer: str, is_relay: bool, now: float) -> int:
-        """Of the links that are kept for others, those with the lowest go first."""
+        """Return the rank of a link that is kept for another member.
+
+        The links with the lowest rank are given up first.
+        """
         refused_at = self._refused_at.get(peer)
         if refused_at is not None and refused_at >= now - LEAVE_S:
             return 0

@@ -20,7 +20,7 @@ FILE = "succession.json"
 
 @dataclass(frozen=True)
 class Succession:
-    """Without a change of the host, it is empty."""
+    """The earlier authorities of a club, and for whom they count. It is empty unless the host has changed."""
 
     authorities: tuple[str, ...] = ()
     """The earlier ones, in PEM."""
@@ -31,7 +31,7 @@ class Succession:
 
     @staticmethod
     def load(folder: Path) -> Succession:
-        """Return that of a participant's folder. Raises IdentityError."""
+        """Return the succession that is stored in a participant's folder. Raises IdentityError."""
         try:
             return _SUCCESSION.validate_json((folder / FILE).read_bytes())
         except FileNotFoundError:

@@ -154,7 +154,10 @@ class TunnelServer:
                 self._say(f"{who} is away. {filesize.decimal(self._budget.relayed_bytes)} were relayed so far.")
 
     async def _measure(self, sock: socket.socket, source: str) -> None:
-        """Its bytes are relayed like all others, to an end in this process. So a member sees what a link would get."""
+        """Let a member measure its link to the relay.
+
+        The bytes are relayed like all others, to an end in this process, so the member sees what a link would get.
+        """
         reader, writer = await asyncio.open_connection(sock=sock.dup())
         with contextlib.closing(writer):
             write_line(writer, challenge := secrets.token_hex(16))

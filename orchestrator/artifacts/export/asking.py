@@ -46,7 +46,7 @@ PROGRESS_S = 10.0
 
 
 class RequestWritten(Exception):  # noqa: N818
-    """Not an error: the file of `--request` is written, so the command ends without an export."""
+    """Ends the command without an export, because the file of `--request` is written. It is not an error."""
 
 
 @dataclass

@@ -77,5 +77,8 @@ def _between(template: ChatTemplate, *roles: str) -> list[str]:
 
 
 def _text(text: str) -> str:
-    """As a string of Go, it keeps its spaces, and nothing in it can end the template."""
+    """Return literal text for a Go template.
+
+    As a string of Go, it keeps its spaces, and nothing in it can end the template.
+    """
     return "{{ " + json.dumps(text, ensure_ascii=False).replace('\\"', "\\u0022") + " }}" if text else ""

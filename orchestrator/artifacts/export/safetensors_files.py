@@ -44,7 +44,7 @@ class Weight:
 
     @property
     def nbytes(self) -> int:
-        """Its size in a file."""
+        """The size of the tensor in a file."""
         return math.prod(self.shape) * DTYPE_BYTES[self.dtype]
 
 

@@ -113,7 +113,7 @@ def _followed(folder: str, written: Given) -> Given:
 
 
 def _stored(manifest: Manifest) -> Given:
-    """Return those of a checkpoint's settings that this release has, by keys."""
+    """Return the settings of a checkpoint that this release still has, by key."""
     saved = saved_settings(manifest)
     found = {f"{section}.{name}": value for section, values in saved.items() for name, value in values.items()}
     return {key: value for key, value in found.items() if key in config_fields()}

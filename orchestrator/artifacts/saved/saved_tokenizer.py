@@ -108,7 +108,10 @@ def borrows_template(config: RunConfig, tokenizer: Tokenizer) -> bool:
 
 
 def _has_other_tokenizer(config: RunConfig) -> bool:
-    """In a club or with a ticket, `data.tokenizer` may only name a copy of the pretrained model's own."""
+    """Whether the run uses another tokenizer than that of its pretrained model or adapter.
+
+    In a club or with a ticket, `data.tokenizer` may only name a copy of the pretrained model's own.
+    """
     model = config.model
     if config.mesh.hosted or config.mesh.has_ticket:
         return False

@@ -42,7 +42,7 @@ class Share:
 
     @property
     def share(self) -> Fraction:
-        """Those of all contributors add up to one."""
+        """The contributor's whole share. The shares of all contributors add up to one."""
         return self.training + self.serving + self.data
 
 

@@ -45,12 +45,12 @@ class StoredRun:
 
     @cached_property
     def genesis(self) -> Genesis:
-        """That of a founder, if there is one."""
+        """The run's genesis, from a founder's ledger if there is one."""
         return max((ledger.genesis for ledger in self.ledgers.values()), key=lambda one: one.is_known)
 
     @property
     def folders(self) -> list[Path]:
-        """Of its reports."""
+        """The folders of the run's reports."""
         return list(dict.fromkeys(path.parent for path in self.ledgers))
 
     def __iter__(self) -> Iterator[ProvenDecision]:
@@ -67,7 +67,7 @@ class StoredRun:
 
     @property
     def title(self) -> str:
-        """Its id for people. The runs of a club have one id, so each is told by the step with which it begins."""
+        """The run's id for people. The runs of a club have one id, so each is told by the step with which it begins."""
         if not self.setting("checkpoint", "keepers") or self.resumed is None:
             return self.genesis.run_id
         return f"{self.genesis.run_id}, {'from' if self.trains else 'serving'} step {self.resumed.commit}"
@@ -99,7 +99,11 @@ class StoredRun:
 
     @cached_property
     def _report(self) -> Mapping[str, Any]:
-        """Not signed, so it only helps to find runs and gaps. Empty if a later run with this id has replaced it."""
+        """A few fields of the run's report.
+
+        It is not signed, so it only helps to find runs and gaps. It is empty if a later run with this id has replaced
+        it.
+        """
         for path in self.ledgers:
             with contextlib.suppress(OSError, ValueError, RecursionError):
                 if path.name == NAME and isinstance(found := json.loads(path.with_name(REPORT).read_bytes()), dict):
@@ -109,7 +113,7 @@ class StoredRun:
 
     @property
     def reported_commit(self) -> int:
-        """Up to which its report says that it has trained; 0 if that is not known."""
+        """The commit up to which the run's report says that it has trained; 0 if that is not known."""
         with contextlib.suppress(LookupError, TypeError, ValueError, OverflowError):
             return int(self._report["steps"][-1]["step"]) + 1
         return 0
@@ -140,7 +144,7 @@ class StoredRun:
 
     @cached_property
     def resumed_manifest(self) -> Manifest | None:
-        """Of its first checkpoint, if that is on this machine."""
+        """The manifest of the checkpoint from which the run has resumed, if that is on this machine."""
         for url in self.resumed_stores:
             with contextlib.suppress(ValueError):
                 assert self.resumed is not None

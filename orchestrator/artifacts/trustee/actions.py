@@ -136,7 +136,10 @@ def _existing(place: str) -> Store:
 
 
 def _awaited(place: str, say: Say) -> Store:
-    """Like `_existing`, but a trustee may start before the run has made its folder."""
+    """Open a store or a file of requests.
+
+    The folder may be missing, since a trustee may start before the run has made it.
+    """
     path = local_path(url := store_named(place))
     if path is None or Path(path).exists() or path.endswith(".request"):
         return _existing(place)

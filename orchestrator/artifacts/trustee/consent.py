@@ -220,7 +220,7 @@ class ExportRequest:
 
     @classmethod
     def checked(cls, request: KeyRequest, store: Store) -> ExportRequest:
-        """Return it if its recipient has signed it, and the store has its checkpoint. Raises ValueError."""
+        """Return the request if its recipient has signed it, and the store has its checkpoint. Raises ValueError."""
         recipient = PublicKey.parse(request.asker) if request.is_export else None
         if recipient is None or not recipient.has_signed(request.text, request.signature):
             raise MalformedError("its recipient has not signed it")
@@ -240,7 +240,7 @@ class ExportRequest:
 
     @property
     def terms(self) -> SealTerms:
-        """Those that count now. The trustees may have changed since the checkpoint was written."""
+        """The terms of the seal that count now. The trustees may have changed since the checkpoint was written."""
         assert self.manifest.seal is not None
         with contextlib.suppress(DamagedError):  # `approval` says so
             return load_keys(self.store, self.manifest).terms
@@ -264,7 +264,7 @@ class ExportRequest:
         ]
 
     def club_lines(self) -> list[str]:
-        """Return the same for a club, whose members know each other by name."""
+        """Return the lines that a trustee of a club confirms. A club's members know each other by name."""
         recipient = self.recipient
         name = "the club's first host" if recipient.name == OWNER else recipient.name
         who = name if str(recipient) in self.terms.trustees else "somebody who is no trustee"

@@ -121,7 +121,7 @@ def local_keys(member: Path | None = None) -> Iterator[KeyFolder]:
 
 
 def own_public_key() -> str:
-    """Return that of `own_key`; empty without one."""
+    """Return the public half of `own_key` as text; empty if there is no such key."""
     return str(own.key.public) if (own := own_key()) is not None else ""
 
 

@@ -84,14 +84,14 @@ class StoredRun:
 
     @cached_property
     def model(self) -> LayerShares:
-        """Its layers and stages. Raises ValueError."""
+        """The layers and stages of the run's model. Raises ValueError."""
         settings = self.genesis.all_settings
         model = _MODEL.validate_python(settings.get("model"))
         return LayerShares.of(model, _LAYOUT.validate_python(settings.get("layout")))
 
     @property
     def published(self) -> list[NamedManifest]:
-        """Its `serve.published` and its `serve.versions`. Raises ValueError."""
+        """The checkpoints that the run names in `serve.published` and `serve.versions`. Raises ValueError."""
         serve = self.genesis.settings.get("serve", {})
         versions = ServeConfig(versions=list(map(str, serve.get("versions", ())))).numbered_versions
         found = filter(None, [PublishedCheckpoint.parse(str(serve.get("published", ""))), *versions.values()])
@@ -235,7 +235,10 @@ class StoredRuns:
     def newest(
         self, user: Callable[[], str], skip: Collection[CheckpointId], option: str
     ) -> tuple[Manifest, list[CatalogEntry]]:
-        """Like `newest_good`, but skip those with a `doubt`. `option`: by which the user names a commit."""
+        """Return the newest good checkpoint without a `doubt`, in the form of `newest_good`.
+
+        `option` is the command's option by which the user names a commit.
+        """
         doubted: dict[CheckpointId, CatalogEntry] = {}
         while True:
             try:

@@ -61,7 +61,7 @@ class DecisionChain:
         return is_later or not self.view.members
 
     def begin_with(self, proven: ProvenDecision) -> str:
-        """Like `follow`, but trust the voters that the decision names. If it changes them, nothing can be checked."""
+        """Follow a first decision, and trust the voters that it names. If it changes them, nothing can be checked."""
         self.view = proven.decision.view
         if not proven.changes_view:
             return self.follow(proven)

@@ -69,7 +69,10 @@ def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
 
 
 def _details(genesis: Genesis, run: ProvenRun) -> Iterator[str]:
-    """Only a guest of a large run does not get them. Without them, a report could credit anybody."""
+    """Yield a complaint for each range of steps whose decisions lack their details.
+
+    Only a guest of a large run does not get the details. Without them, a report could credit anybody.
+    """
     for first, last in run.abridged if genesis.is_known else ():
         steps = f"step {first}" if first == last else f"steps {first} to {last}"
         yield f"The decisions lack who has counted what in {steps}, so that is not proven."

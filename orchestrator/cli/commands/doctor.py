@@ -82,7 +82,7 @@ def _check_for_config(options: argparse.Namespace, console: Console) -> int:
 
 
 def _check_for_ticket(options: argparse.Namespace, console: Console) -> int:
-    """Also ask the run's participants whether they accept this machine. The ticket stays unused."""
+    """Check this machine, and ask the run's participants whether they accept it. The ticket stays unused."""
     from orchestrator.run.doctor.checkup import show_findings
     from orchestrator.run.joining.ticket_config import greeter, is_renewed, joining_config, known_addresses, prepare
     from orchestrator.run.participants.tickets import Ticket

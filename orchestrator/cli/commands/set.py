@@ -38,7 +38,10 @@ def declare(commands: Commands) -> None:
 
 
 def _take_first_setting(options: argparse.Namespace, rest: list[str]) -> list[str]:
-    """Without a run id, which then means the newest run, argparse takes the first setting for one."""
+    """Move a setting that was parsed as the run id back among the settings.
+
+    The id may be left out, which means the newest run, and argparse then takes the first setting for it.
+    """
     if "=" in options.run:
         options.set = [options.run, *options.set]
         options.run = ""

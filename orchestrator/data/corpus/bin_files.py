@@ -48,7 +48,7 @@ class BinFiles:
         raise has_ids_already(self.source)
 
     def stamp(self) -> None:
-        """They are not cached."""
+        """Return None: these files are not cached, so they need no stamp."""
 
 
 def index_name(name: str) -> str:

@@ -52,7 +52,7 @@ class SavedDataset(TextFiles):
 
     @cached_property
     def columns(self) -> list[str]:
-        """Their names. Raises DataError."""
+        """The names of the dataset's columns. Raises DataError."""
         with self._reader(0, next(self._each_name())) as reader:
             return list(reader.schema.names)
 

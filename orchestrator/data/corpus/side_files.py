@@ -116,7 +116,10 @@ def _of_pipeline(shards: set[str], others: Sequence[str]) -> set[str]:
 
 
 def _lists_and_bookkeeping(paths: Sequence[str], is_list: Callable[[str], bool]) -> set[str]:
-    """Return those among the paths; none if too many other files show that they are part of a corpus of texts."""
+    """Return the paths that are lists or bookkeeping files.
+
+    None are returned if too many other files show that they are part of a corpus of texts.
+    """
     found = set()
     for seen, path in enumerate(paths, start=1):
         if _BOOKKEEPING.fullmatch(_name(path)) or is_list(path):

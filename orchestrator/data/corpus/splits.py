@@ -214,7 +214,10 @@ def _train_patterns(config: dict[str, Any]) -> list[str]:
 
 
 def _other_patterns(config: dict[str, Any]) -> Iterator[str]:
-    """Without a train split, the splits may be languages or sources. Then only those with held-out names count."""
+    """Yield the file patterns of the splits that are not for training.
+
+    Without a train split, the splits may be languages or sources. Then only those with held-out names count.
+    """
     splits = _splits(config)
     for split, patterns in splits.items():
         if is_named_held_out(split) or ("train" in splits and not TRAIN.search(split)):

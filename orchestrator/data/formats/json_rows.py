@@ -71,7 +71,7 @@ def has_rows_in_sequence(stream: BinaryIO, field: str, path: str) -> bool:
 
 
 def later_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
-    """Like `read_json`, from any row on of a file that `has_rows_in_sequence`."""
+    """Yield the documents of a JSON file from any row on. The file must be one that `has_rows_in_sequence`."""
     for row, place in _values(_Scanner(stream, path)):
         _check_nesting(row, place)
         yield from documents_in(row, field, place, reading.notes, rated_down=reading.rated_down)

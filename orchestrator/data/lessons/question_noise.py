@@ -80,7 +80,10 @@ class QuestionNoise:
 
     @cached_property
     def _answers(self) -> dict[frozenset[str], set[bytes]]:
-        """By key words. Only a common word tells "When is the party?" from "Where is the party?"."""
+        """The taught answers, by the key words of their questions.
+
+        Only a common word tells "When is the party?" from "Where is the party?".
+        """
         found: dict[frozenset[str], set[bytes]] = defaultdict(set)
         for row in self._taught:
             found[frozenset(map(str.casefold, self._key_words(self._words(row))))].add(answer_of(row))
@@ -96,7 +99,7 @@ class QuestionNoise:
         return [word for word in words if word.casefold() not in self._common]
 
     def _words(self, row: Tokens) -> list[str]:
-        """Return those of a row's only question; none if it has numbers, code or several sentences."""
+        """Return the words of a row's only question; none if it has numbers, code or several sentences."""
         start, end = self._span(row)
         if not 0 < end - start <= 8 * MAX_WORDS:
             return []

@@ -55,7 +55,7 @@ class Scores:
 
     @staticmethod
     def of(before: Sequence[float], after: Sequence[float], parent: Scores | None = None) -> Scores | None:
-        """Return those of two validations with these `set_losses`; None unless both have them."""
+        """Return the scores from the `set_losses` of two validations; None unless both have them."""
         if not (before and after):
             return None
         new_before, earlier_before, _ = map(_bounded, before[: len(FIGURES)])

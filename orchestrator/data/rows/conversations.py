@@ -156,7 +156,7 @@ class TooLongError(DataError):
 
 
 class _TooLongRowError(BadRowError):
-    """The same, before its place is known."""
+    """A conversation is above the limit, and its place in the source is not known yet."""
 
 
 class _RowReader:

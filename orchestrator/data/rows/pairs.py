@@ -115,7 +115,7 @@ class _PairReader:
         )
 
     def _before_whole(self, whole: _Said, both: list[_Said]) -> list[Any]:
-        """Return those turns of the prompt that a whole conversation beside it does not repeat."""
+        """Return the turns of the prompt that a whole conversation beside it does not repeat."""
         name = self._prompt_field
         if not self._row.get(name):
             return []

@@ -322,7 +322,7 @@ class MixedTokens(Microbatches):
 
     @property
     def tokenizer(self) -> Tokenizer:
-        """That of all sources, with the chat template of the conversations."""
+        """The tokenizer of all sources, with the chat template of the conversations."""
         return min(self._sources, key=lambda tokens: tokens.every_token_counts).tokenizer
 
     @cached_property
@@ -399,7 +399,7 @@ class LessonTokens(MixedTokens):
         self.description = replace(self.description, lesson=lesson.plan)
 
     def padding_share(self) -> float:
-        """Return that of the lesson's own rows."""
+        """Return the share of padding in the lesson's own rows."""
         return self.lesson.padding_share()
 
     def train_sample(self, number: int) -> Tokens:

@@ -59,7 +59,7 @@ class Microbatches(ABC):
 
     @abstractmethod
     def validation_sample(self, number: int) -> Tokens:
-        """The same of the held-out ones."""
+        """Return a held-out sample, shape [T + 1]."""
 
     def microbatch(self, step: int, index: int) -> Int32:
         """Return token ids of shape [B, T + 1] for training microbatch `index` of `step`, both counted from 0."""

@@ -23,7 +23,10 @@ class PairSamples(ConversationSamples):
     """Samples 2i and 2i + 1 are the two conversations of a pair. The `counts` are numbers of pairs."""
 
     def _sample(self, ids: TokenSequence, start: int, length: int) -> Tokens:
-        """As in TRL, a score also has what the template writes after the end token, which is usually a line end."""
+        """Return one conversation of a pair as a sample.
+
+        As in TRL, a score also has what the template writes after the end token, which is usually a line end.
+        """
         row = super()._sample(ids, start, length)
         whole = ids[start : start + length]
         end = slice(int(np.flatnonzero(whole >= 0)[-1]), length)

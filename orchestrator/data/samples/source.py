@@ -66,7 +66,7 @@ class OpenTokens:
         return self.open(lambda: None)
 
     def open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
-        """The same; `on_build` is called before a corpus is tokenised, which may take long."""
+        """Open the corpus. `on_build` is called before it is tokenised, which may take long. Raises DataError."""
         tokens = self._open(on_build)
         if self.data.fingerprint in ("", tokens.fingerprint):
             return tokens

@@ -45,7 +45,7 @@ class _Phase:
     """Source -> the number of its samples in all earlier phases."""
 
     def positions_at(self, number: int) -> Counter[str]:
-        """Return the same up to a sample of this phase."""
+        """Return how many samples each source has given before a sample of this phase, earlier phases included."""
         return self.positions + Counter(dict(zip(self.sources, taken(self.shares, number - self.first), strict=True)))
 
 

@@ -76,7 +76,10 @@ class Windows:
 
 @dataclass(frozen=True)
 class ChosenWindows:
-    """Like `Windows`, but the held-out ones are listed, and the gaps in the training windows have any length."""
+    """The windows of a corpus, with a list of the held-out ones.
+
+    Unlike in `Windows`, the gaps in the training windows have any length.
+    """
 
     seq_len: int
     train: int

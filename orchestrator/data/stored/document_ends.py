@@ -88,7 +88,7 @@ def document_ends(ids: TokenSequence, tokenizer: Tokenizer, expected: int | None
 
 
 def _of_file(file: FileIds, start: int, marks: set[int]) -> _Sample:
-    """Only the sample at the beginning of a file reads its index."""
+    """Count the marks in a sample of a file's ids. Only the sample at the beginning of a file reads its index."""
     name = file.file.name
     ids = file.stored(start, min(file.file.tokens, start + _SAMPLE_TOKENS))
     counts = _counted(ids, marks)

@@ -41,7 +41,7 @@ def find_kept(config: DataConfig) -> Tokenised | None:
 
 
 def kept_without_copies(whole: Tokenised, config: DataConfig) -> Tokenised | None:
-    """The same for the corpus that has only the first one of equal documents."""
+    """Return the kept ids of the corpus that has only the first one of equal documents, or None if there are none."""
     found = _load(config, key_without_copies(whole.key))
     return None if found is None else replace(found, notes=whole.notes)
 

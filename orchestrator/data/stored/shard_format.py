@@ -91,7 +91,7 @@ class Manifest:
         return json.dumps(stored, sort_keys=True).encode()
 
     def fingerprint(self, *, once: bool = False) -> str:
-        """Return that of the corpus; with `once`, that of the corpus without copies."""
+        """Return the fingerprint of the corpus; with `once`, of the corpus without copies."""
         if self.version == 1:
             return ((once and self.without_copies) or self.whole).fingerprint
         # Notes and content change with the names and sizes of the source's files, and no sample depends on them.

@@ -21,7 +21,7 @@ def source_digest(data: DataConfig, on_build: Callable[[], None] = lambda: None)
 
 
 def open_signed(data: DataConfig, digest: str, on_build: Callable[[], None] = lambda: None) -> CorpusIds:
-    """Like `open_ids`, but raise DataError unless the source has this `source_digest`.
+    """Open the token ids of a source. Raises DataError unless the source has this `source_digest`.
 
     Read from the result: a source that is opened again may be another one by then. If `covers_blocks(digest)`, each
     read is checked against the digest.

@@ -65,7 +65,7 @@ class WorkFiles:
         return b"".join(side_by_side(self._read, [one for one in extents if one.stop > one.start]))
 
     def read_span(self, span: Span) -> bytes:
-        """Like `read`."""
+        """Return the bytes of a span. Raises DataError for a damaged file, and deletes it."""
         return self.read(span.extents)[span.start : span.stop]
 
     def remember(self, name: str, result: object, extents: Iterable[Extent] = ()) -> None:

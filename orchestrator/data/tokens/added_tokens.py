@@ -22,7 +22,7 @@ def added_tokens(tokenizer: Tokenizer) -> dict[int, str]:
 
 
 def occurring(corpora: Iterable[TokenSequence], tokens: Collection[int]) -> tuple[set[int], set[int]]:
-    """Return those of `tokens` that count in a loss somewhere, and those that are only given somewhere."""
+    """Return which of `tokens` count in a loss somewhere, and which are only given somewhere."""
     wanted = np.array([*tokens, *(~one for one in tokens)])
     found = set[int]()
     for ids in corpora if tokens else ():

@@ -71,7 +71,7 @@ class ConversationEncoder:
         return self.encode_batch([conversation])[0]
 
     def encode_batch(self, conversations: Sequence[Conversation]) -> list[Int32]:
-        """Return the same for each conversation."""
+        """Return the ids of each conversation. Those outside the answers are stored as `~id`."""
         written = [self._written(conversation) for conversation in conversations]
         short = self._tokenizer.batch_with_offsets([text for text, _ in written if len(text) <= _PIECE])
         return [

@@ -132,7 +132,7 @@ class ChatTokenizer:
         return encoded.ids, encoded.offsets
 
     def batch_with_offsets(self, texts: Sequence[str]) -> Iterator[tuple[list[int], list[tuple[int, int]]]]:
-        """Yield the same for each text, after encoding them on all cores."""
+        """Yield the ids of each text and the range of characters of each id, after encoding the texts on all cores."""
         with self._subwords.explained():
             encoded = self._library.encode_batch(texts, add_special_tokens=False)
         return ((one.ids, one.offsets) for one in encoded)

@@ -35,7 +35,7 @@ class TokenSequence(Protocol):
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """Of the ids."""
+        """The numpy type of the ids."""
 
     def __len__(self) -> int: ...
 

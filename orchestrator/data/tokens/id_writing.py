@@ -62,7 +62,7 @@ class WrittenIds:
     copies: int = 0
 
     def fingerprint(self, vocab_size: int) -> str:
-        """Return that of the corpus."""
+        """Return the fingerprint of the corpus that these ids make up."""
         return corpus_fingerprint(self.content, digest(self.ids, str(vocab_size)))
 
 

@@ -204,5 +204,5 @@ def _rows(documents: Iterable[Document], config: DataConfig) -> Iterator[tuple[D
 
 
 def _hash(row: tuple[Document, ...]) -> str:
-    """Only what is said counts: a copy of a conversation may have further keys."""
+    """Return the hash of a row's texts. Only what is said counts: a copy of a conversation may have further keys."""
     return digest(*(text_of(document).strip() for document in row))

@@ -13,7 +13,7 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 
 
 class PromptEncoder:
-    """Its methods may be called in any thread, and raise DataError."""
+    """Turns prompts into token ids. Its methods may be called in any thread, and raise DataError."""
 
     def __init__(self, tokenizer: ChatTokenizer) -> None:
         self._tokenizer = tokenizer

@@ -165,7 +165,7 @@ class SubwordTokenizer:
 
     @cached_property
     def word_ends(self) -> str | None:
-        """Of Unigram, the spaces at which it divides words; else None.
+        """The spaces at which a Unigram tokenizer divides words; None for other kinds.
 
         It chooses between equally good tokens by the rounding of a sum over the word, so a word must stay whole.
         """

@@ -30,7 +30,7 @@ class Figure:
 
     @property
     def cells(self) -> tuple[str, ...]:
-        """Its row in a table with `COLUMNS`."""
+        """The figure's row in a table with `COLUMNS`."""
         return self.task, self.size, self.metric, _shown(self.value, self.stderr), _shown(self.base, self.base_stderr)
 
 

@@ -29,7 +29,7 @@ def is_own_account(client: Sequence[Any], server: Sequence[Any]) -> bool:
 
 
 def is_own_transport(transport: asyncio.BaseTransport | None) -> bool:
-    """Return the same for a connection that a server has accepted. The system is asked once."""
+    """Whether a connection that a server has accepted comes from a socket of this user. The system is asked once."""
     if transport is None:
         return False
     if transport not in _KNOWN:
@@ -44,7 +44,10 @@ def _endpoint(host: str | bytes, port: int) -> Endpoint:
 
 
 def _owner_on_linux(ends: tuple[Endpoint, Endpoint]) -> int | None:
-    """Unlike psutil, the kernel's table also has the sockets of processes that cannot be inspected, such as sshd."""
+    """Return the user id that owns the socket with these two ends, or None.
+
+    Unlike psutil, the kernel's table also has the sockets of processes that cannot be inspected, such as sshd.
+    """
     ports = [f":{port:04X}" for _, port in ends]
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError), Path("/proc/net", table).open() as lines:  # IPv6 may be off

@@ -6,7 +6,7 @@ from bisect import bisect_right
 
 
 class Ranges:
-    """Its memory grows with the gaps between the numbers, not with their count."""
+    """A set of integers, stored as ranges. Its memory grows with the gaps between the numbers, not with their count."""
 
     def __init__(self) -> None:
         self._edges: list[int] = []

@@ -49,7 +49,10 @@ def standard_console() -> Iterator[Console]:
 
 
 def _open_missing_handles() -> None:
-    """Without this, the next file that is opened would be standard output, also for child processes."""
+    """Open the null device for each standard stream that is closed.
+
+    Otherwise the next file that is opened would be standard output, also for child processes.
+    """
     for handle in (0, 1, 2):
         try:
             os.fstat(handle)

@@ -71,7 +71,7 @@ class OutputStream(io.TextIOBase):
 
     @property
     def encoding(self) -> str:  # type: ignore[override]  # typeshed declares an attribute
-        """Of the text that is written."""
+        """The encoding of the text that is written."""
         return self._encoding
 
     def isatty(self) -> bool:

@@ -133,7 +133,10 @@ def check_own_devices(config: RunConfig, console: Console) -> None:
 
 
 def _check_own_bus(cards: int, console: Console) -> None:
-    """If only direct transfers fail, turn them off for the processes that this command starts."""
+    """Try an all-reduce between this machine's GPUs.
+
+    If only direct transfers fail, turn them off for the processes that this command starts.
+    """
     bus = bus_trial.try_bus(cards)
     if bus.needs_host:
         os.environ[NO_DIRECT_TRANSFERS] = "1"

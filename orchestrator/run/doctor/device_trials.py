@@ -130,7 +130,10 @@ def _samples(rows: int = 2, tokens: int = 32) -> tuple[Array, Array]:
 
 
 def _training(replica: Replica, result: TrialResult, dtype: ComputeType, limit: float, **sections: Any) -> None:
-    """Both compute the same microbatch, and apply the mean of their gradients or of their rounds."""
+    """Compare a few training steps of the device with those of the CPU.
+
+    Both compute the same microbatch, and apply the mean of their gradients or of their rounds.
+    """
     first, last = engines = [StageEngine(spec) for spec in replica.specs(dtype, **sections)]
     tokens, labels = _samples()
     interval = first.spec.averaging.interval
@@ -197,7 +200,10 @@ def _serving(replica: Replica, result: TrialResult) -> None:
 
 
 def _compare_tokens(replica: Replica, result: TrialResult, model: ModelConfig) -> None:
-    """Both choose tokens after the same texts, greedily and by sampling. A near tie may change a few of them."""
+    """Compare the tokens that the device and the CPU choose after the same texts, greedily and by sampling.
+
+    A near tie may change a few of them.
+    """
     texts, _ = _samples(8, 12)
     for next_tokens in _NEXT_TOKENS.all():
         chosen = next_tokens(replica.specs("fp32", model), texts, 8)

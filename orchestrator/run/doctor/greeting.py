@@ -60,7 +60,7 @@ class Greeter:
 
     @property
     def hello(self) -> bytes:
-        """The same, encoded."""
+        """The first message of the greeter's connections, encoded."""
         return LINK_MESSAGES.encode(self.own_hello)
 
     def greet(self, address: str) -> Finding:

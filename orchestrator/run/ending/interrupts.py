@@ -124,7 +124,7 @@ def ignore_sigterm() -> None:
 
 @contextlib.contextmanager
 def ignored_interrupts() -> Iterator[None]:
-    """Only note Ctrl+C and SIGTERM."""
+    """Within this context, Ctrl+C and SIGTERM only set `INTERRUPTED`, and interrupt nothing."""
     previous = {
         number: signal.signal(number, lambda *_: INTERRUPTED.set()) for number in (signal.SIGINT, signal.SIGTERM)
     }

@@ -57,7 +57,7 @@ class StaysInFolder(Feature):
         restore_working_folder()
 
     def ended(self) -> None:
-        """So may one that was asked for its checkpoints."""
+        """Return to the working folder, which a node that was asked for its checkpoints may have replaced."""
         restore_working_folder()
 
 

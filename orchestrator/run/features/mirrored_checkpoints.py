@@ -137,7 +137,10 @@ class MirroredCheckpoints(Feature):
             collect_own(self._config, self.context.notify)
 
     def _is_left_to_mirror(self) -> bool:
-        """After a signal, a job is about to be killed, and a user may have skipped the wait for the checkpoint."""
+        """Whether the driver leaves the rest of the copy to the mirror.
+
+        After a signal, a job is about to be killed, and a user may have skipped the wait for the checkpoint.
+        """
         return bool(submission_id()) or (self._catching_up is not None and self.is_saving())
 
     def ended(self) -> None:

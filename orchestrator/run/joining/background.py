@@ -105,7 +105,10 @@ WantedBy=default.target
 
 
 def _unit_word(word: str) -> str:
-    """Unlike a shell, systemd reads escapes, specifiers and variables within single quotes, too."""
+    """Quote one word of a command line for a systemd unit.
+
+    Unlike a shell, systemd reads escapes, specifiers and variables within single quotes, too.
+    """
     escaped = (
         one if one.isprintable() and one != "\\" else "".join(f"\\x{byte:02x}" for byte in os.fsencode(one))
         for one in word

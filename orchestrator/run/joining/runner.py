@@ -57,7 +57,9 @@ def join_checked(
     *,
     only_check: bool = False,
 ) -> int:
-    """Like `take_part`, for a role that is checked before any wait, so that its person hears of a refusal at once.
+    """Check a role, then take part in its run, and return the exit code.
+
+    The check comes before any wait, so that the user hears of a refusal at once.
 
     With `only_check`, return 0 after that. A command does so before it starts itself in the background.
     """

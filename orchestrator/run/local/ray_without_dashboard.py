@@ -45,7 +45,10 @@ NO_PORT = -1
 
 
 def driver_settings() -> dict[str, int]:
-    """Return those of `WITHOUT_STATISTICS` that a driver needs, as Ray's system config. It has its own environment."""
+    """Return the settings of `WITHOUT_STATISTICS` that a driver needs, as Ray's system config.
+
+    A driver has its own environment.
+    """
     names = ("task_events_report_interval_ms", "report_worker_backlog_interval_ms", "core_worker_internal_heartbeat_ms")
     return {name: int(os.environ.get(f"RAY_{name}", WITHOUT_STATISTICS[f"RAY_{name}"])) for name in names}
 

@@ -62,7 +62,7 @@ def collect_checkpoints(config: RunConfig, notify: Callable[[str], None], end: C
 
 
 def collect_own(config: RunConfig, notify: Callable[[str], None]) -> None:
-    """Do the same when the participants have ended."""
+    """Bring this run's checkpoints from the nodes into the driver's folder, once the participants have ended."""
     launches = mirrored_launches(config.run_id)
     for name in launches:
         end_mirror(name)

@@ -89,7 +89,7 @@ class LaunchCopies:
         return next(filter(None, map(self.manifest, self.ids)), None)
 
     def newest_whole(self) -> Manifest | None:
-        """Return that of the newest checkpoint of which all files can be had. Raises StoreError."""
+        """Return the manifest of the newest checkpoint of which all files can be had. Raises StoreError."""
         return next((one for one in map(self.manifest, self.ids) if one is not None and self._is_whole(one)), None)
 
     def is_overtaken(self) -> bool:

@@ -54,7 +54,10 @@ def _cut(config: RunConfig) -> str:
 
 
 def _ranks(local: LocalConfig, config: RunConfig) -> str:
-    """With `auto`, only the shards know their type. They name it when they are built."""
+    """Describe a participant's ranks and their compute type.
+
+    With `auto`, only the shards know their type. They name it when they are built.
+    """
     compute_type = local.compute_type(config.model.dtype, has_bf16=False)
     text = f"{describe_ranks(local, compute_type)}, {compute_type}"
     if local.dtype == "auto":

@@ -40,7 +40,7 @@ def count(value: float | None) -> str:
 
 
 def trimmed(written: str) -> str:
-    """Without zeros that only fill up decimals, for ticks: `7.50k` -> `7.5k`, `10.0 MB` -> `10 MB`."""
+    """Drop the zeros that only fill up decimals, for ticks: `7.50k` -> `7.5k`, `10.0 MB` -> `10 MB`."""
     return re.sub(r"(\.\d*?)0+(?!\d)", lambda match: match[1].rstrip("."), written)
 
 

@@ -25,7 +25,7 @@ class Planned(Incident):
 
     @property
     def time(self) -> float:
-        """Its end, if it was completed."""
+        """The end of the incident if it was completed, and otherwise its beginning."""
         return self.began if self.ended is None or self.cut_short else self.ended
 
 

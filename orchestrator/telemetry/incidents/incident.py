@@ -15,7 +15,10 @@ Change = Literal["lost", "left", "joined"]
 
 @dataclass
 class Incident:
-    """It begins, and ends at once or later. Subclasses write the sentence from what is known of it."""
+    """Something that has happened in a run.
+
+    It begins, and ends at once or later. Subclasses write the sentence from what is known of it.
+    """
 
     began: float
     """Unix time in seconds, as all times here."""

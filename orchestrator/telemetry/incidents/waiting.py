@@ -92,7 +92,7 @@ def _way_out(status: MeshStatus) -> str:
 
 
 def needed_people(status: MeshStatus) -> list[str]:
-    """Return those for whom `waiting_for` waits, without the reasons: `Ada`, `Bo or Cy`."""
+    """Return the people whom `waiting_for` names, without the reasons: `Ada`, `Bo or Cy`."""
     needs = [] if status.phase in _OVER else _needs(status)
     return list(dict.fromkeys(who or "another member" for who, _ in needs))
 

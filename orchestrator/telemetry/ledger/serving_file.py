@@ -34,7 +34,7 @@ class RunIdentity:
 
     @classmethod
     def of(cls, genesis: Genesis) -> RunIdentity:
-        """Return that of a run."""
+        """Return the identity of the run with this genesis."""
         return cls(genesis.run_id, genesis.config_hash, fingerprint(genesis.authority))
 
 
@@ -59,7 +59,10 @@ def read_serving(path: Path) -> ServingRecords:
 
 
 def parse_serving(data: bytes, path: Path) -> ServingRecords:
-    """Do the same with the bytes of a file."""
+    """Return the serving records in the bytes of a file.
+
+    Raises LedgerError if they do not say of which run they are.
+    """
     try:
         lines = [(number, text) for number, text in enumerate(data.splitlines(), 1) if text.strip()]
         head = json.loads(lines[0][1])

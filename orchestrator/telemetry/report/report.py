@@ -367,7 +367,7 @@ class Report:
         self._lanes.update(participants, self._clock() if at is None else at)
 
     def set_away(self, names: Iterable[str]) -> None:
-        """These cannot be reached. A process that has just started has no status of them."""
+        """Record which participants cannot be reached. A process that has just started has no status of them."""
         self._lanes.set_away(names, self._clock())
 
     def add_checkpoint(self, place: tuple[int, int]) -> None:

@@ -200,7 +200,10 @@ class Recorder:
             self._reported.add(record.slot)
 
     def _write_report(self) -> None:
-        """After a power cut, the report must not have steps whose decisions were lost."""
+        """Sync the ledger, then write the report.
+
+        After a power cut, the report must not have steps whose decisions were lost.
+        """
         try:
             self._ledger.sync()
         finally:

@@ -133,12 +133,12 @@ class ProgressStats:
 
     @property
     def complete_steps(self) -> int:
-        """The same, with those of the round under way."""
+        """Number of committed steps, plus the complete steps of the round under way."""
         return max(self.uncommitted, default=self.committed_steps - 1) + 1
 
     @property
     def loss(self) -> float | None:
-        """Of the newest complete step."""
+        """The loss of the newest complete step, or None before the first."""
         if uncommitted := self.uncommitted:
             return uncommitted[max(uncommitted)]
         return None if self.last is None else self.last.loss

@@ -164,7 +164,7 @@ def decode_matrix(sizes_RN: Tensor, planes_RPW: Tensor, columns: int) -> Tensor:
 
 
 def root_mean_square(values: Tensor, dim: int) -> Tensor:
-    """Return it along a dimension, which is kept."""
+    """Return the root mean square of the values along a dimension, which is kept."""
     return values.square().mean(dim, keepdim=True).sqrt()
 
 
