@@ -6,7 +6,7 @@
 # All nodes of a cluster must have the same version of Ray. It is set here; a test compares kuberay/ and ray-up/ with it.
 ARG RAY_VERSION=2.61.0
 ARG DEVICE=cpu
-FROM rayproject/ray:${RAY_VERSION}-py312-${DEVICE}
+FROM rayproject/ray:${RAY_VERSION}-py314-${DEVICE}
 
 ARG DEVICE
 USER 1000

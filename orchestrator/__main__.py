@@ -8,14 +8,18 @@ import sys
 from orchestrator.environment.installation.import_path import HiddenPackageError, check_packages
 from orchestrator.run.participants.secret_arguments import hide_own_arguments
 
+OLDEST_PYTHON = (3, 14)
 YOUNG_OBJECTS = 50_000
-"""Garbage is collected after this many new objects. With the default of 700, it is searched all through the imports."""
+"""Garbage is collected after this many new objects. With Python's default, it is searched all through the imports."""
 
 
 def main() -> int:
     """Run the command and return its exit code. Imports the command after checking that it would be ours."""
     if sys.platform == "win32":
         sys.stderr.write("tessera: On Windows, Tessera runs inside WSL2: run `wsl --install`, and install it there.\n")
+        return 2
+    if sys.version_info < OLDEST_PYTHON:  # a Ray job runs from a checkout, so no installer has checked it
+        sys.stderr.write(f"tessera: Tessera needs Python 3.14, and {sys.executable} is {sys.version.split()[0]}.\n")
         return 2
     if sys.argv[1:2] == ["slurm"]:  # a scheduler's signal has to wait for the code that requeues the job
         signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2))

@@ -6,15 +6,19 @@ CDPATH="" cd "$(dirname "${BASH_SOURCE[0]}")/.."
 unset PYTHONDONTWRITEBYTECODE # otherwise every process of a run compiles its imports again
 
 ensure_venv() { # ensure_venv EXTRA
-    local python="${PYTHON:-python3}" stamp wanted build
+    local python="${PYTHON:-$(command -v python3.14 || echo python3)}" stamp wanted build
     if [ ! -x .venv/bin/python ]; then
-        if "$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'; then
+        if "$python" -c 'import sys; sys.exit(sys.version_info[:2] != (3, 14))'; then
             _make_venv "$python"
-        elif [ -n "${PYTHON:-}" ] || ! hash uv 2>/dev/null || ! uv venv --quiet --seed .venv; then # it reads pyproject.toml
-            echo "Tessera needs Python 3.11 to 3.14 (this is $("$python" --version 2>&1)). Set PYTHON to one," \
+        elif [ -n "${PYTHON:-}" ] || ! hash uv 2>/dev/null || ! uv venv --quiet --seed .venv; then # it reads .python-version
+            echo "Tessera needs Python 3.14 (this is $("$python" --version 2>&1)). Set PYTHON to one," \
                 "or leave it unset and install uv, which fetches one." >&2
             exit 1
         fi
+    fi
+    if [ -d .venv/lib ] && [ ! -d .venv/lib/python3.14 ]; then
+        echo "$PWD/.venv has another Python than 3.14. Delete that folder, and repeat the command." >&2
+        exit 1
     fi
     wanted="$(cat pyproject.toml scripts/constraints.txt | cksum) $1"
     stamp=".venv/tessera-installed"

@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - id: pages
         if: github.event_name == 'workflow_dispatch' || (github.event_name == 'push' && vars.PUBLISH_DOCS == 'true')
         uses: actions/configure-pages@v6

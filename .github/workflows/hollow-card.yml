@@ -18,7 +18,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # The runner's disk may be too small for two environments beside these unused tools.
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: scripts/test --long tests/sharding/gpu/test_hollow_card.py

@@ -35,7 +35,7 @@ jobs:
           fetch-depth: 0 # a test trains with the last release
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: |
             pyproject.toml
@@ -50,7 +50,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: pip install --constraint scripts/constraints.txt ".[nf4]"
       - run: tessera doctor --device local.device=cpu
       - run: tessera simulate train.steps=5 telemetry.wandb=disabled
@@ -62,12 +62,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        torch: ["torch==2.6.*", "torch==2.11.*", "torch"]
+        torch: ["torch==2.10.*", "torch==2.11.*", "torch"]
     steps:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: pip install uv && uv pip install --system --torch-backend cpu "${{ matrix.torch }}" ".[nf4]"
       - run: tessera doctor --device
       - run: tessera simulate train.steps=5 telemetry.wandb=disabled

@@ -115,7 +115,7 @@ def _upnp_router() -> Any:
     try:
         import miniupnpc
     except ImportError:
-        raise OSError("the package miniupnpc is not installed") from None
+        raise OSError("UPnP needs the package miniupnpc, from the extra `upnp`") from None
     router = miniupnpc.UPnP(discoverdelay=UPNP_DISCOVERY_MS)
     try:
         router.discover()

@@ -18,7 +18,7 @@ auth:
   ssh_user: ubuntu
 
 docker:
-  image: rayproject/ray:2.61.0-py312-gpu
+  image: rayproject/ray:2.61.0-py314-gpu
   container_name: tessera
   # When memory runs out, Ray would kill a participant's control process first. The kernel kills a shard, which is rebuilt.
   run_options: [--env=RAY_memory_monitor_refresh_ms=0, --env=RAY_worker_oom_score_adjustment=0]

@@ -33,7 +33,7 @@ def test_a_cluster_has_a_worker_for_each_participant_and_none_on_the_head(name: 
 @pytest.mark.parametrize("name", FILES)
 def test_nodes_have_the_ray_version_of_the_image_and_what_tessera_needs(name: str) -> None:
     config = prepared(name)
-    assert config["docker"]["image"] == f"rayproject/ray:{RAY_VERSION}-py312-gpu"
+    assert config["docker"]["image"] == f"rayproject/ray:{RAY_VERSION}-py314-gpu"
     for there, here in config["file_mounts"].items():
         assert (PROJECT / here / "pyproject.toml").is_file()
         assert there in config["setup_commands"][0]

@@ -88,7 +88,7 @@ async def dial(
     fallbacks: Sequence[str] = (),
 ) -> AnyProtocol:
     """Connect and do the TLS handshake. Raises OSError (also for TLS errors and timeouts) or ValueError."""
-    async with asyncio.timeout(handshake_s):  # not wait_for: on Python 3.11 it can swallow a cancellation
+    async with asyncio.timeout(handshake_s):
         sock = await connect(address, buffer, fallbacks=fallbacks)
     return await secure(sock, context, factory, handshake_s)
 

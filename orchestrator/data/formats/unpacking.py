@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import bz2
 import gzip
-import importlib
 import lzma
-import sys
 from collections.abc import Callable, Iterator
+from compression import zstd
 from typing import Any, BinaryIO
 
 from orchestrator.data.errors import DataError
@@ -22,7 +21,6 @@ _COUNTED_BLOCK = 2**12
 
 def _open_zstandard(stream: BinaryIO) -> Any:
     """Accept the windows of `zstd --long=31`, in which Reddit's dumps come. fsspec's reader stops at 128 MiB."""
-    zstd = importlib.import_module("compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd")
     window = zstd.DecompressionParameter.window_log_max
     return zstd.ZstdFile(stream, options={window: window.bounds()[1]})
 

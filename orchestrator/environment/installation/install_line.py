@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 from sharding.packages import TORCH
 
-PYTHONS = ">=3.11,<3.14"
-"""uv takes one that the machine has, or downloads one. These have wheels of all packages, including that for UPnP."""
+PYTHON = "3.14"
+"""uv takes it from the machine, or downloads it. Ray has no wheel for a later one."""
 GET_UV = (
     'export PATH="$HOME/.local/bin:$PATH"; command -v uv >/dev/null || curl -LsSf https://astral.sh/uv/install.sh | sh'
 )
@@ -34,7 +34,7 @@ def install_command(source: str) -> str:
     Raises ValueError.
     """
     requirement = shlex.quote(f"tessera-train @ {_url(source)}")
-    install = f"uv tool install --python '{PYTHONS}' {requirement} --with '{TORCH}'"
+    install = f"uv tool install --python {PYTHON} {requirement} --with '{TORCH}'"
     backend = '--torch-backend "${UV_TORCH_BACKEND:-${torch_build:-auto}}"'
     # The second attempt is for an older uv, and for a network that reaches only a mirror of PyPI.
     return f"{GET_UV}; {CHOOSE_BUILD}; {install} {backend} || {install}"

@@ -23,7 +23,7 @@ def versions() -> dict[str, str | None]:
 
 
 def version_line() -> str:
-    """Return one line for `tessera --version`, such as `tessera 0.2.0 (torch 2.13.0, ray 2.61.0, python 3.11.7)`."""
+    """Return one line for `tessera --version`, such as `tessera 0.2.0 (torch 2.13.0, ray 2.61.0, python 3.14.8)`."""
     others = "".join(f"{name} {_version(name) or 'not installed'}, " for name in ("torch", "ray"))
     return f"tessera {VERSION} ({others}python {platform.python_version()}, protocol {PROTOCOL})"
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import gzip
 import hashlib
-import importlib
 import io
 import json
 import re
-import sys
 import threading
+from compression import zstd
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote, urlsplit
 
@@ -18,7 +17,6 @@ import pyarrow
 import pyarrow.parquet
 from warcio.warcwriter import WARCWriter
 
-zstd = importlib.import_module("compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd")
 TRAINED = [f"Page {number} is about the tides, grün und 語.\nThe ferry leaves at {number}." for number in range(12)]
 HELD = ["This text is only for validation."]
 FIRST = TRAINED[:5]

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from compression import zstd
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -244,17 +245,9 @@ def test_parquet_is_read_by_its_field(tmp_path: Path, monkeypatch: pytest.Monkey
         documents(tmp_path / "rows.parquet", "id")
 
 
-def test_zstandard_is_read_to_the_last_frame(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    name = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+def test_zstandard_is_read_to_the_last_frame(tmp_path: Path) -> None:
     frames = [ROWS[:16], ROWS[16:]]
-    if find_spec(name.split(".")[0]) is None:
-        opened = SimpleNamespace(ZstdFile=lambda stream: io.BytesIO(stream.read()[4:]))
-        monkeypatch.setitem(sys.modules, "backports", SimpleNamespace(zstd=opened))
-        monkeypatch.setitem(sys.modules, "backports.zstd", opened)
-        content = b"\x28\xb5\x2f\xfd" + b"".join(frames)
-    else:
-        library = __import__(name, fromlist=["compress"])
-        content = b"".join(library.compress(frame) for frame in frames)
+    content = b"".join(zstd.compress(frame) for frame in frames)
     for each in ("rows.jsonl.zst", "ROWS.JSONL.ZSTD"):
         (tmp_path / each).write_bytes(content)
         assert documents(tmp_path / each) == [b"one", b"two"]
