@@ -97,7 +97,7 @@ def run_cells(
     """Run cells one after the other in one run. Return for each whether it succeeded, and the text for the table."""
     starts = [FIRST_FAULT_STEP + CELL_STEPS * number for number in range(len(wanted))]
     steps = starts[-1] + CELL_STEPS + LAST_STEPS
-    faults = ", ".join(map(Cell.fault_at, wanted, starts))
+    faults = ", ".join(map(Cell.fault_at, wanted, starts, strict=False))
     process = bench.start("simulate", [*SETTINGS, f"train.steps={steps}", f"faults=[{faults}]"], run_id)
     output, _ = process.communicate(timeout=900)
     report = bench.wait_for_report(run_id, 180.0 if wanted[0].victim == "driver" else 0.0, output)

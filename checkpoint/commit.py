@@ -123,7 +123,7 @@ def _existing(store: Store, id: CheckpointId) -> Manifest | None:
     """Return the manifest if there is a valid one."""
     try:
         return load_manifest(store, replace(id, letter=id.folder[0]))  # not that of another folder
-    except (StoreError, UnsupportedVersionError):
+    except StoreError, UnsupportedVersionError:
         raise
     except CheckpointError:
         return None

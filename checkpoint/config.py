@@ -104,7 +104,7 @@ class StartingPoint:
         """The content of `resumed_best`, or None if it names no step."""
         try:
             return BestStep.from_json(json.loads(self.resumed_best)) if self.resumed_best else None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
     @property

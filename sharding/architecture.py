@@ -266,7 +266,7 @@ def parse_architecture(text: str) -> Architecture:
         found: Architecture = _adapter().validate_json(text)
         if max(found.layers) < len(found.kinds) and all(len(one.shape) == 2 for one in found.tables):
             return found
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         pass
     raise ValueError(
         "model.architecture is written by Tessera when a run starts, and this one is damaged. Leave it out."

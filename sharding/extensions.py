@@ -21,9 +21,6 @@ from functools import cache
 from importlib import import_module
 from pkgutil import iter_modules
 from types import ModuleType
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 class MissingExtensionError(ValueError):
@@ -36,7 +33,7 @@ class MissingExtensionError(ValueError):
 
 
 @dataclass(frozen=True)
-class Hook(Generic[T]):
+class Hook[T]:
     """The objects of type `T` that are called `PACKAGE.*.MODULE.NAME`."""
 
     package: str

@@ -101,5 +101,5 @@ def _numbers(path: Path) -> list[int]:
     """Return the numbers in a file; none if it is missing or says "max"."""
     try:
         return [int(word) for word in path.read_text().split()]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []

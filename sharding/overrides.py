@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection
-from typing import Any, TypeVar
-
-Section = TypeVar("Section")
+from typing import Any
 
 
-def apply_overrides(section: Section, names: Collection[str]) -> Section:
+def apply_overrides[Section](section: Section, names: Collection[str]) -> Section:
     """Return a section without `overrides`, but with the values of those entries whose `who` is in `names`.
 
     Later entries override earlier ones.

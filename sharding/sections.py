@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from sharding.config import INT8, AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
@@ -51,7 +51,7 @@ class Sections:
         return {one.name: getattr(source, one.name) for one in fields(cls)} | changed
 
 
-class Alias(Generic[T]):
+class Alias[T]:
     """A short name of a setting, as in `seed = Alias[int]("train.seed")`."""
 
     def __init__(self, key: str) -> None:

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal
 
 from tessera.callbacks import Callback, CallbackList, Result, Step
 from tessera.child_process import call
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from orchestrator.artifacts.export.generation import TextModel
     from orchestrator.config.run_config import RunConfig
 
-Place: TypeAlias = "str | os.PathLike[str]"
-Config: TypeAlias = "Place | Mapping[str, Any] | RunConfig | None"
+type Place = "str | os.PathLike[str]"
+type Config = "Place | Mapping[str, Any] | RunConfig | None"
 """The path of a YAML file, or settings: `{"train": {"steps": 20}}` or `{"train.steps": 20}`. None: the defaults."""
-Overrides: TypeAlias = Mapping[str, Any] | Sequence[str]
+type Overrides = Mapping[str, Any] | Sequence[str]
 """Settings that replace those of the config: a mapping, or `["train.steps=20"]` as on the command line."""
-Callbacks: TypeAlias = Iterable[Callback | Callable[[Step], object]] | Callback | Callable[[Step], object]
+type Callbacks = Iterable[Callback | Callable[[Step], object]] | Callback | Callable[[Step], object]
 """A function is called with each step."""
 
 

@@ -41,8 +41,8 @@ _pickling = threading.Lock()
 @overload
 def register(kind: Kind, name: str) -> Callable[[T], T]: ...
 @overload
-def register(kind: Kind, name: str, part: T) -> T: ...
-def register(kind: Kind, name: str, part: T | None = None) -> T | Callable[[T], T]:
+def register[T: Callable[..., Any]](kind: Kind, name: str, part: T) -> T: ...
+def register[T: Callable[..., Any]](kind: Kind, name: str, part: T | None = None) -> T | Callable[[T], T]:
     """Give a class or a function a name for configs, in place of any earlier one. It is also a decorator.
 
     - `block`, for `model.block=NAME`: `part(model, **model.block_options)` returns a torch module that maps the

@@ -112,7 +112,7 @@ def _write_ids(name: str, documents: Iterable[object], file: IO[bytes]) -> None:
 def _are_ids(document: object) -> bool:
     try:
         ids = np.asarray(document)
-    except (ValueError, TypeError, RuntimeError):
+    except ValueError, TypeError, RuntimeError:
         return False
     return ids.ndim == 1 and (not ids.size or (ids.dtype.kind in "iu" and ids.min() >= 0 and ids.max() < 2**31))
 

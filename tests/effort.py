@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-from typing import TypeVar
 
 VARIABLE = "TESSERA_EFFORT"
-T = TypeVar("T")
 
 
-def by_effort(*, quick: T, usual: T, long: T) -> T:
+def by_effort[T](*, quick: T, usual: T, long: T) -> T:
     """Return the value for the effort of this run. Raises ValueError if the variable names none."""
     values = {"quick": quick, "usual": usual, "long": long}
     effort = os.environ.get(VARIABLE, "usual")

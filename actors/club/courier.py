@@ -101,7 +101,7 @@ def read_call(request: bytes) -> Call:
 def _unpacked(data: bytes) -> object:
     try:
         return unpack_untrusted(data[len(MAIL) :]) if data.startswith(MAIL) else None
-    except (TypeError, msgpack.exceptions.UnpackException):
+    except TypeError, msgpack.exceptions.UnpackException:
         raise ValueError("it is no mail") from None
 
 
@@ -151,7 +151,7 @@ class PostOffice:
             wishes = (*self.wishes(), *passed_on)[:MAX_FILES] if call.is_whole else ()
             reply = Reply(self.entry(), tuple(self._differing(call)), wishes, self.read(wanted), self.partial(peer_id))
             return MAIL + bytes(msgpack.packb(_REPLY.dump_python(reply)))
-        except (ValueError, OSError):  # the caller comes again
+        except ValueError, OSError:  # the caller comes again
             return b""
 
     def _differing(self, call: Call) -> Iterator[tuple[int, list[str]]]:

@@ -57,7 +57,7 @@ class Rendezvous:
             written = float(content["written"])
             for address in addresses:
                 split_address(address)
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             return [], 0.0
         return addresses, written
 

@@ -73,7 +73,7 @@ class FaultLog:
             try:
                 data = json.loads(path.read_text())
                 at, fault = float(data.pop("time")), FaultInjected(**data)
-            except (OSError, ValueError, KeyError, TypeError):
+            except OSError, ValueError, KeyError, TypeError:
                 continue  # another process is writing it; it is read at the next call
             self._reported.add(path.name)
             found.append(Event.of(fault, at, fault.participant))

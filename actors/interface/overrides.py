@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from actors.transport.emulation.config import EmulateConfig
 from sharding.local_config import LocalConfig
 from sharding.overrides import apply_overrides
 
-Section = TypeVar("Section", EmulateConfig, LocalConfig)
 HOLDERS = "holders"
 """The `who` of an override for all holders of an open run."""
 
 
-def settings_of(section: Section, name: str, stage: int, replica: int) -> Section:
+def settings_of[Section: (EmulateConfig, LocalConfig)](
+    section: Section, name: str, stage: int, replica: int
+) -> Section:
     """Return a section as it is for one participant, without `overrides`. Later entries win."""
     return apply_overrides(section, {name, f"stage-{stage}", f"stage-{stage}/{replica}"})
 
 
-def holder_settings(section: Section, name: str, stage: int, replica: int) -> Section:
+def holder_settings[Section: (EmulateConfig, LocalConfig)](
+    section: Section, name: str, stage: int, replica: int
+) -> Section:
     """Return a section as it is for a holder, which has one shard on the CPU.
 
     The common `local` and that of its stage describe machines with GPUs. What they say of devices is left out, and only

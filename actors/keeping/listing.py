@@ -191,7 +191,7 @@ def read_listing(data: bytes) -> Files:
     """Return the entries of a listing. Raises ValueError."""
     try:
         entries = {name: Blob(*entry) for name, entry in unpack_untrusted(data).items()}
-    except (TypeError, AttributeError, msgpack.exceptions.UnpackException):
+    except TypeError, AttributeError, msgpack.exceptions.UnpackException:
         raise ValueError("it is no listing") from None
     for name, (digest, size) in entries.items():
         if (type(name), type(digest), type(size)) != (str, bytes, int) or not 0 <= size <= MAX_FILE_BYTES:

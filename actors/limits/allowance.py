@@ -86,7 +86,7 @@ class Allowance:
         try:
             usage = json.loads((self.folder / USAGE).read_text()) if self.folder is not None else {}
             return int(usage["sent"]) if usage["day"] == f"{now:%Y-%m-%d}" else 0
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return 0
 
 

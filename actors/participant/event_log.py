@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sized
 from dataclasses import dataclass
 from itertools import islice, takewhile
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.status import Event, PollAnswer, RunPhase
@@ -37,7 +37,6 @@ MAX_EVENTS = 2048
 """Older events are dropped."""
 MAX_ASKED = 4
 """Commits whose details are asked for at once."""
-T = TypeVar("T")
 
 
 class RecentRecords(deque[CommitRecord]):
@@ -304,6 +303,6 @@ class EventLog:
         return RunPhase.PAUSED if protocol.paused else RunPhase.TRAINING
 
 
-def _newest(entries: deque[T], is_new: Callable[[T], bool]) -> tuple[T, ...]:
+def _newest[T](entries: deque[T], is_new: Callable[[T], bool]) -> tuple[T, ...]:
     """Entries are in order, so only the new ones are looked at."""
     return tuple(takewhile(is_new, reversed(entries)))[::-1]

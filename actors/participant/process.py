@@ -14,7 +14,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import ray
 
@@ -69,7 +68,6 @@ from actors.transport.wire.errors import IdentityError
 from sharding.extensions import Hook
 
 log = logging.getLogger("tessera.participant")
-Part = TypeVar("Part")
 DRIVER_LEASE_S = 10.0
 """The driver polls several times a second. After this time without a poll, a participant writes the report. With less
 time, a busy driver and a participant both write; with more, the report is out of date for longer."""
@@ -573,7 +571,7 @@ def _machine_id() -> str:
         return socket.gethostname()
 
 
-def _opened(part: Part | None) -> Part:
+def _opened[Part](part: Part | None) -> Part:
     """Return the part. Raises RuntimeError if this participant has not got so far."""
     if part is None:
         raise RuntimeError("this participant has not started yet")

@@ -53,7 +53,7 @@ def unpacked(data: bytes, *, allows_head: bool = False) -> ProvenDecision:
     try:
         plain = unpack_untrusted(zlib.decompressobj().decompress(data, MAX_DECISION_BYTES), strict_map_key=False)
         proven: ProvenDecision = _CONVERTER.unpack(plain, Budget(MAX_ENTRIES))
-    except (ValueError, TypeError, zlib.error, msgpack.exceptions.UnpackException, WireError):
+    except ValueError, TypeError, zlib.error, msgpack.exceptions.UnpackException, WireError:
         raise MalformedError("it has no decision") from None
     # A head has the signatures of the whole decision, but would lead to an empty view.
     if proven.decision.thin is not None and not allows_head:

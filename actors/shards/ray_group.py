@@ -271,7 +271,7 @@ class RayShardGroup:
         if len(calls) == 1:  # this saves a turn of the loop for each token and microbatch
             try:
                 return [await calls[0]]
-            except (ray.exceptions.RayActorError, ChannelClosedError):
+            except ray.exceptions.RayActorError, ChannelClosedError:
                 raise ShardLostError(self._lost(0)) from None
         waiting = [asyncio.ensure_future(call) for call in calls]
         finished, others = await asyncio.wait(waiting, return_when=asyncio.FIRST_EXCEPTION)

@@ -81,7 +81,8 @@ def recompute(engine: TwinEngine, spec: ParticipantSpec, rank: int, request: Rec
     y = sent[: labels.start]
     # Of all sequences, since it decides whether there is a backward pass, in which the ranks wait for each other.
     keeps_labels = not sent or (
-        sent[-1].ndim == given[-1].ndim and all(map(np.array_equal, request.sent[labels], request.given[labels]))
+        sent[-1].ndim == given[-1].ndim
+        and all(map(np.array_equal, request.sent[labels], request.given[labels], strict=False))
     )
     keeps_labels &= all(answers_tokens(one, labels_BT.shape[1]) for one in (gradient, returned))
     backward: tuple[Arrays, Arrays] | float | None = (y, gradient) if returned and keeps_labels else None

@@ -19,7 +19,6 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 from actors.transport.connections.acceptor import STREAM_BYTE
 from actors.transport.connections.connection import SHUTDOWN_S, Connection
@@ -52,7 +51,6 @@ from actors.transport.wire.values import Path
 logger = logging.getLogger("tessera.transport")
 
 MAX_HELLO_BYTES = 1024
-Result = TypeVar("Result")
 
 
 class StreamOpener:
@@ -234,7 +232,7 @@ def _wrap(context: ssl.SSLContext, plain: socket.socket, *, server_side: bool) -
     return context.wrap_socket(plain, server_side=server_side, do_handshake_on_connect=False)
 
 
-async def _when_ready(sock: ssl.SSLSocket, call: Callable[[], Result]) -> Result:
+async def _when_ready[Result](sock: ssl.SSLSocket, call: Callable[[], Result]) -> Result:
     """Repeat a call of a non-blocking socket until it succeeds. Raises OSError."""
     loop = asyncio.get_running_loop()
     while True:

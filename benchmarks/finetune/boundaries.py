@@ -11,7 +11,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import fmean, stdev
-from typing import TypeVar
 
 import torch
 from rich.progress import track
@@ -44,7 +43,6 @@ from sharding.model.stage import build_stage, whole_model
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import partition
 
-T = TypeVar("T")
 STAGES = 4
 COMMON = [
     f"model.pretrained={MODEL}",
@@ -224,7 +222,7 @@ def _save(whole: StageModule, config: RunConfig, url: str) -> None:
     commit(store, Manifest(id, "bench", 0, tuple(receipts), as_yaml(config, for_sharing=True)))
 
 
-def _kept(cache: ResultCache, name: str, measure: Callable[[], T]) -> T:
+def _kept[T](cache: ResultCache, name: str, measure: Callable[[], T]) -> T:
     """Return a result with tensors. This file has all its settings, so the hash of the code covers them."""
     path = cache.find(name, (), ".pt")
     if path is None:

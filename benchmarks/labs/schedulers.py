@@ -96,7 +96,7 @@ def read_trace(path: Path) -> dict[str, list[tuple[float, float]]]:
         try:
             lab, start, end = (row[place].strip() for place in places)
             period = 60 * float(start), 60 * float(end)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             raise ConfigError(f"{path}, line {number}: write {','.join(COLUMNS)}, such as north,0,720.") from None
         if not -math.inf < period[0] <= period[1] < math.inf:
             raise ConfigError(f"{path}, line {number}: start_min and end_min must be numbers, in this order.")

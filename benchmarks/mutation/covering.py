@@ -146,7 +146,7 @@ class Keeper:
     def _read(self, file: str) -> dict[str, Any] | None:
         try:
             held: dict[str, Any] = json.loads(self._path(file).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return held
 

@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
-from typing import TypeVar
 
 import psutil
 import torch
@@ -51,7 +50,6 @@ from sharding.pretrained.files import commit_of
 from sharding.sampling.rule import SamplingRule
 from sharding.sampling.token_choice import choose_tokens
 
-T = TypeVar("T")
 TOKENS = 48
 STAGES = 4
 DELAY_MS = 20
@@ -66,7 +64,7 @@ PLAIN: dict[str, object] = {"cache_prompt": False, "max_drafts": 0}
 """The same prompts are asked again and again, so a figure of plain speed must not profit from these."""
 
 
-def _timed(work: Callable[[], T]) -> tuple[T, float]:
+def _timed[T](work: Callable[[], T]) -> tuple[T, float]:
     began = time.perf_counter()
     return work(), time.perf_counter() - began
 

@@ -59,7 +59,7 @@ def decode(data: bytes, limit: int) -> JsonObject:
             raise MalformedError(f"it is nested more than {MAX_DEPTH} levels deep")
     try:
         value = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise MalformedError("it is not JSON") from None
     if not isinstance(value, dict):
         raise MalformedError("it is not a JSON object")

@@ -57,7 +57,7 @@ class PublicKey:
         """Whether this key's holder has signed `body`."""
         try:
             Ed25519PublicKey.from_public_bytes(self.raw[32:]).verify(signature, body)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 
@@ -87,7 +87,7 @@ class PrivateKey:
         """Return what `PublicKey.encrypt` was given; None if it was for another key or context, or was changed."""
         try:
             return SUITE.decrypt(data, self._receiving, context)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None
 
     def sign(self, body: bytes) -> bytes:

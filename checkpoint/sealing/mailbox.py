@@ -122,7 +122,7 @@ def open_document(kind: str, data: bytes) -> Fields:
     try:
         text = data.decode(json.detect_encoding(data), "replace")
         value = json.loads(text[text.find("{") : text.rfind("}") + 1].replace("\r", "").replace("\n", ""))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise MalformedError("it is not JSON, or not whole") from None
     if not isinstance(value, dict) or value.pop("format", None) != f"tessera-{kind}":
         raise MalformedError("it is another kind of file")

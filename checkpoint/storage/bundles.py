@@ -71,7 +71,7 @@ class Bundle:
     def _index(self, store: Store) -> dict[str, list[str]]:
         try:
             index = _INDEX.validate_json(self._read(store, self.digest))
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return {}
         pieces = [piece for one in index.values() for piece in one]
         is_plain = all(map(_FILE_NAME.fullmatch, index)) and all(re.fullmatch(HASH, piece) for piece in pieces)

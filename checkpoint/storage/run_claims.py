@@ -111,7 +111,7 @@ def read_claims(store: Store) -> dict[str, RunClaim]:
             continue
         try:
             claim = _parse(store.read(path, 0, MAX_BYTES + 1))
-        except (FileNotFoundError, MalformedError, UnusableFolderError):  # deleted meanwhile, or not a claim
+        except FileNotFoundError, MalformedError, UnusableFolderError:  # deleted meanwhile, or not a claim
             continue
         if claim.path == path:
             found[claim.run] = claim

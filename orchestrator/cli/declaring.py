@@ -6,14 +6,13 @@ import argparse
 import dataclasses
 from collections.abc import Callable, Sequence
 from enum import Enum
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-Options = TypeVar("Options", bound="DataclassInstance")
 Handler = Callable[[argparse.Namespace, Console], int]
 """Runs a command and returns its exit code. Besides the arguments, the options have the whole `command_line`.
 
@@ -106,7 +105,9 @@ def is_one_word(rest: list[str]) -> bool:
     return len(rest) == 1 and not rest[0].startswith("-")
 
 
-def typed_options(kind: type[Options], options: argparse.Namespace, **others: object) -> Options:
+def typed_options[Options: DataclassInstance](
+    kind: type[Options], options: argparse.Namespace, **others: object
+) -> Options:
     """Return a dataclass whose fields are `others`, and else the options of the same names."""
     names = {field.name for field in dataclasses.fields(kind)}
     return kind(**{name: value for name, value in vars(options).items() if name in names} | others)

@@ -205,7 +205,7 @@ def _kept_files(path: Path, state: Path, above: tuple[Path, ...] = (), *, keys_o
 def _is_left_out(parts: tuple[str, ...], left_out: Sequence[str] = LEFT_OUT) -> bool:
     own = glob.escape(parts[2]) if len(parts) > 2 else ""
     patterns = (one.format(own=own).split("/") for one in left_out)
-    is_named = any(len(one) == len(parts) and all(map(fnmatchcase, parts, one)) for one in patterns)
+    is_named = any(len(one) == len(parts) and all(map(fnmatchcase, parts, one, strict=False)) for one in patterns)
     return is_named or fnmatchcase(parts[-1], TEMPORARY)
 
 
@@ -282,7 +282,7 @@ def _listing(file: BinaryIO, path: Path) -> Listing:
         version = json.loads(b"".join(content(file, index)))["format"] if index else FORMAT
     except zipfile.BadZipFile:  # the other files have checksums of their own
         version = FORMAT
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise _no_backup(path, "its index names no format") from None
     if version != FORMAT:
         raise ConfigError(f"{path} is a backup of a later version of Tessera. Install that version.")

@@ -41,7 +41,7 @@ def plain_settings(config: DictConfig, overrides: Mapping[str, Any] | Sequence[s
                 return written
             value = parent[name]
             return _escaped(OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value)
-        except (OmegaConfBaseException, TypeError):  # it may name a default, or an override has replaced it
+        except OmegaConfBaseException, TypeError:  # it may name a default, or an override has replaced it
             return written
 
     return plain([overridden], 0, OmegaConf.to_container(config, enum_to_str=True))

@@ -9,7 +9,7 @@ import re
 from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
@@ -27,7 +27,7 @@ from orchestrator.migrations.setting_names import NEW_NAMES, ONCE_DOCUMENTED, RE
 from orchestrator.migrations.stored_settings import is_whole_config
 from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
-Given: TypeAlias = dict[str, Any]
+type Given = dict[str, Any]
 """Key such as `train.steps` -> its value, mostly still text. Old names are as they were given."""
 MISSING = "???"
 """omegaconf's mark for a value that another source has to give."""

@@ -60,7 +60,7 @@ def resumed_model(config: RunConfig) -> Given:
         tokenizer = saved["data"]["tokenizer"]
         if model["lora_rank"] or Path(model["pretrained"]).name != Path(config.model.pretrained).name:
             return {}
-    except (ValueError, LookupError, TypeError, yaml.YAMLError):  # the user is told why the model is missing
+    except ValueError, LookupError, TypeError, yaml.YAMLError:  # the user is told why the model is missing
         return {}
     return _decided(model) | ({"data.tokenizer": config.checkpoint.resume} if tokenizer == model["pretrained"] else {})
 

@@ -95,7 +95,7 @@ def _number(value: Any) -> float:
     """Return the number in a setting's text; NaN, which no comparison is true for, without one."""
     try:
         return float(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return float("nan")
 
 

@@ -40,5 +40,5 @@ def _widened(override: Any) -> Any:
 def _narrows(ratio: Any) -> bool:
     try:
         return float(ratio) > FULL_WIDTH_RATIO
-    except (TypeError, ValueError):  # the check of the config names a value that is no number
+    except TypeError, ValueError:  # the check of the config names a value that is no number
         return False

@@ -21,7 +21,7 @@ def expected_owner(line: str, certificate: str) -> IsOwner:
     if certificate:
         try:
             key = authority_id(Path(certificate).expanduser().read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise ConfigError(f"--owner {certificate} is no certificate that can be read.") from None
         return lambda run_id, owner: owner == key
     return _has_joined

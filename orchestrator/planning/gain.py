@@ -70,6 +70,6 @@ def days_to_loss(plan: RunPlan) -> DaysToLoss:
 
     own = priced(plan.chosen).prices
     published = replace(BEST, thinning=own.thinning, custom_boundary=own.custom_boundary)
-    worst_thinning = Thinning(*map(max, own.thinning, WORST.thinning))
+    worst_thinning = Thinning(*map(max, own.thinning, WORST.thinning, strict=False))
     lasting_gap = replace(own, thinning=worst_thinning, counts_shape=True, lasting_power=WORST.lasting_power)
     return DaysToLoss(days, min(days, scaled(published)), max(days, scaled(lasting_gap)))

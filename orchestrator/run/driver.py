@@ -300,7 +300,7 @@ class Driver:
             outcome = "stopped"
             failure = _note_interrupt(interrupt)
             self.is_outlived |= self._site.is_awaited and not self._has_stopped_run
-        except (RunIdTakenError, ClusterUnreachableError):  # nothing of this run exists, so it has no report
+        except RunIdTakenError, ClusterUnreachableError:  # nothing of this run exists, so it has no report
             self.telemetry.detach()
             raise
         except Exception as error:

@@ -55,7 +55,7 @@ def codec_steps(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages
 def _scoring(train: TrainConfig, first: int) -> tuple[range, ...]:
     """Scores follow the calibration, so that they have passed the same codec as those that they are compared with."""
     if bounds := train.scoring_steps:
-        return tuple(map(range, bounds[0::2], bounds[1::2]))
+        return tuple(map(range, bounds[0::2], bounds[1::2], strict=False))
     return (range(first, first + train.scoring_length),) if train.scoring_length else ()
 
 

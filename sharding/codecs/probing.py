@@ -301,4 +301,6 @@ def _listed(encoded: Sequence[Tensor]) -> str:
 
 
 def _is_same(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
-    return len(first) == len(second) and all(map(torch.equal, map(as_bytes, first), map(as_bytes, second)))
+    return len(first) == len(second) and all(
+        map(torch.equal, map(as_bytes, first), map(as_bytes, second), strict=False)
+    )

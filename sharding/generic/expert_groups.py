@@ -54,7 +54,7 @@ def expert_groups(rows: Sequence[int], most: int, device: torch.device) -> list[
     written = torch.from_numpy(np.concatenate(places)).to(device)
     sizes = [len(one) for one in places]
     read = written.clamp(max=int(total) - 1)
-    return list(map(ExpertGroup, members, torch.split(read, sizes), torch.split(written, sizes)))
+    return list(map(ExpertGroup, members, torch.split(read, sizes), torch.split(written, sizes), strict=False))
 
 
 def grouped_product(x_RI: Tensor, matrices: Sequence[FrozenMatrix], groups: Sequence[ExpertGroup]) -> Tensor:

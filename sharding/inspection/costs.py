@@ -61,7 +61,7 @@ def _in_type(architecture: Architecture, longest: int, dtype: torch.dtype) -> It
         convert_layer(shell.layers[layer], kind.tensors, shell.in_fp32).to(dtype)
         try:
             yield _costs(shell, architecture, layer, min(TOKENS, longest), "meta")
-        except (RuntimeError, NotImplementedError):
+        except RuntimeError, NotImplementedError:
             yield _costs(shell, architecture, layer, min(TOKENS_WITH_VALUES, longest), "cpu")
 
 

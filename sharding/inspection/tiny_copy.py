@@ -46,7 +46,7 @@ def tiny_copy(config: Mapping[str, Any], seed: int) -> TinyCopy:
     for candidate in _candidates(config):
         try:
             return _built(candidate, seed)
-        except (UnfitModelError, ImportError):
+        except UnfitModelError, ImportError:
             raise
         except Exception as error:  # each architecture has its own way to say that two sizes do not fit
             problems.append(error)

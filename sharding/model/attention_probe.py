@@ -61,7 +61,7 @@ class AttentionProbe:
     def _add(self, q_BNTH: Tensor, k_BKTH: Tensor, lengths: Sequence[int]) -> None:
         texts = list(lengths) or [q_BNTH.shape[2]]
         self._found += map(
-            largest_logit, torch.split(q_BNTH.detach(), texts, 2), torch.split(k_BKTH.detach(), texts, 2)
+            largest_logit, torch.split(q_BNTH.detach(), texts, 2), torch.split(k_BKTH.detach(), texts, 2), strict=False
         )
 
     def take(self) -> float:

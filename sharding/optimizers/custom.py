@@ -203,5 +203,5 @@ def step_with_made_up_gradients(
 def _first_argument(part: Callable[..., object]) -> str:
     try:
         return next(iter(inspect.signature(part).parameters), "")
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""

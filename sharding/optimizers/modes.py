@@ -20,7 +20,7 @@ def takes(function: object, *arguments: object) -> bool:
         return False
     try:
         inspect.signature(function).bind(*arguments)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

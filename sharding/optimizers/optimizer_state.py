@@ -95,7 +95,7 @@ def can_save(value: Any) -> bool:
     """Whether a vector can take a value."""
     try:
         outline(value, [])
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return False
     return True
 
@@ -308,7 +308,7 @@ def _fingerprint(value: Any, most: float = COMPARED_ELEMENTS) -> Any:
     tensors: list[Tensor] = []
     try:
         described = outline(value, tensors)
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return id(value), len(value) if isinstance(value, list | set | deque) else 0
     if sum(tensor.numel() for tensor in tensors) > most or any(tensor.is_meta for tensor in tensors):
         return None

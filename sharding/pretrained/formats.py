@@ -40,7 +40,7 @@ def quantization_settings(config: Mapping[str, Any]) -> dict[str, Any]:
             return _settings("FP8", _held_bytes("FP8", group))
         if method == "compressed-tensors":
             return _compressed(given)
-    except (TypeError, AttributeError, LookupError):
+    except TypeError, AttributeError, LookupError:
         raise ValueError(f"its quantization_config is not as {method} writes it") from None
     raise _refusal(str(method))
 

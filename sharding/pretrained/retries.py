@@ -5,11 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from time import sleep
-from typing import Any, TypeVar
+from typing import Any
 
 from tenacity import RetryCallState, Retrying, wait_exponential
 
-Result = TypeVar("Result")
 RATE_LIMITED = 429
 PATIENCE_S = {RATE_LIMITED: 330.0} | dict.fromkeys((408, 500, 502, 503, 504), 30.0)
 """For this long a request is repeated after each status. A rate limit may last for five minutes."""
@@ -33,7 +32,7 @@ def refusing_server(response: Any) -> str:
     return "" if response.url.netloc == response.history[0].url.netloc else str(response.url.host)
 
 
-def retried(request: Callable[[], Result], *, reconnects: bool = False) -> Result:
+def retried[Result](request: Callable[[], Result], *, reconnects: bool = False) -> Result:
     """Return the result of a request, or raise its last error. With `reconnects`, also retry connection errors."""
 
     def gives_up(state: RetryCallState) -> bool:

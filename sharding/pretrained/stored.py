@@ -163,7 +163,7 @@ def stored_tensors(path: Path) -> dict[str, StoredTensor]:
                     raise ValueError(name)
                 if start + stop > size or (one.dtype in ITEM_TYPES and one.nbytes != stop - first):
                     raise ValueError(name)
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         advice = "run `git lfs pull` if it is from a clone" if size < 1024 else "fetch it again"
         raise PretrainedError(f"{path} is no whole safetensors file: {advice}.") from None
     return found

@@ -6,7 +6,7 @@ KubeRay 1.6 and of the Prometheus operator, as no package has their schemas.
 
 from __future__ import annotations
 
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 from lightkube.models.core_v1 import PodTemplateSpec, SecretKeySelector
@@ -84,10 +84,7 @@ class PodMonitor(Fields):
     spec: PodMonitorSpec
 
 
-Resource = TypeVar("Resource", bound=Fields)
-
-
-def parse(document: Any, kind: type[Resource]) -> Resource:
+def parse[Resource: Fields](document: Any, kind: type[Resource]) -> Resource:
     """Return a resource. Raises msgspec.ValidationError, or AssertionError if a field of a pod is unknown."""
     resource = msgspec.convert(document, kind)
     assert msgspec.to_builtins(resource) == document, "a field is unknown, or has its default"

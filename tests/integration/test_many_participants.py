@@ -63,7 +63,7 @@ def test_they_commit_twenty_steps_through_the_death_of_their_leader(stages, repl
             while not holds():
                 for name, one in processes.items():
                     assert not one._runtime.failure
-                    most[name] = tuple(map(max, most.get(name, (0, 0)), map(len, links(one))))
+                    most[name] = tuple(map(max, most.get(name, (0, 0)), map(len, links(one)), strict=False))
                 await asyncio.sleep(1.0)
 
     def records():

@@ -124,7 +124,7 @@ class Cluster:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Function) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Function) -> Generator[None]:
     """A test fails as soon as the Ray of one of its fixtures has died, whatever it waits for."""
     with failing_without([one for fixture in item.funcargs.values() for one in getattr(fixture, "servers", ())]):
         return (yield)

@@ -135,7 +135,9 @@ def replace_lost_key(club, friend, versions):
     # Her command may be writing there, so the folder has to go at once.
     (state_home(friend.folder) / "tessera" / "trustees").rename(friend.folder / "lost")
     friend.run("trustee", "join")
-    club.wait(lambda: min(map(sub, counts("The new trustees can open"), dealt)) >= versions, "the new shares")
+    club.wait(
+        lambda: min(map(sub, counts("The new trustees can open"), dealt, strict=False)) >= versions, "the new shares"
+    )
     assert counts("This machine serves") == starts
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from orchestrator.testing.home import DOWN, Condition
 from orchestrator.testing.kernel import Kernel
@@ -30,10 +30,7 @@ class Core(Protocol):
         """When it wants to be woken at the latest; None for never."""
 
 
-CoreT = TypeVar("CoreT", bound=Core)
-
-
-class Node(Generic[CoreT]):
+class Node[CoreT: Core]:
     """One process in the world."""
 
     __slots__ = (
@@ -85,7 +82,7 @@ def _nothing() -> None:
     """The default for `dies_then`."""
 
 
-class World(Generic[CoreT]):
+class World[CoreT: Core]:
     """Drives cores.
 
     Args:

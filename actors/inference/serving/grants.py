@@ -74,7 +74,7 @@ class Grant:
             grant: Grant = _CONVERTER.unpack(
                 unpack(base64.urlsafe_b64decode(text[len(PREFIX) :])), Budget(MAX_TRUSTEES)
             )
-        except (ValueError, WireError):
+        except ValueError, WireError:
             return None
         return grant
 

@@ -148,7 +148,7 @@ class ServingState:
 class ServedModel(Protocol):
     """A model on the stages of a run. Use it in one event loop."""
 
-    def generate(self, request: Request) -> AsyncGenerator[Update, None]:
+    def generate(self, request: Request) -> AsyncGenerator[Update]:
         """Yield the parts of the answer; the last one has `finish`. Closing the generator frees the caches.
 
         Raises RefusedError: before the first update, or later if a stage is lost for good.

@@ -226,7 +226,7 @@ class KeptFolder:
             elif place.kind is Kind.MANIFEST and place.checkpoint is not None:
                 manifest = parse_manifest(data)
                 self._manifests[place.checkpoint] = replace(manifest, id=place.checkpoint), manifest.digest
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             if place.kind is not Kind.DATA or f"{place.part}.index.json" not in self._wrong_indexes(place.checkpoint):
                 self._discard(path)
         else:

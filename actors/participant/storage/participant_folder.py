@@ -40,7 +40,7 @@ def noted_stage_bytes(folder: Path) -> int:
     """Return the memory of the largest stage of the run whose participant uses this folder; 0 if it is not known."""
     try:
         return int((folder / SCRATCH / _STAGE_BYTES).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -121,7 +121,7 @@ class ParticipantFolder:
         """The port of the process before, None if there is none. Others find this participant at the same port."""
         try:
             return int((self.path / PORT).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def save_port(self, port: int) -> None:
@@ -144,7 +144,7 @@ class ParticipantFolder:
         """What the process before has saved with `save_site_addresses`. It is empty if that cannot be read."""
         try:
             return dict(json.loads((self.path / SITE_ADDRESSES).read_text()))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return {}
 
     def save_site_addresses(self, peer_at: dict[str, str]) -> None:

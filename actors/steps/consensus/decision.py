@@ -196,7 +196,7 @@ class Decision:
         if len(self.losses) > _MAX_LOSS_BYTES or not is_released_level(self.level, self.level_order):
             return False
         peers = self.roster.each("members", "peer_id")
-        ordered = all(map(lt, peers, peers[1:]))
+        ordered = all(map(lt, peers, peers[1:], strict=False))
         placed = all(0 <= stage < stages for stage in set(self.roster.each("members", "stage")))
         seated = list(self.committee) == sorted({one for one in self.committee if _has(peers, one)})
         return bool(self.members) and ordered and placed and seated and plausible_rollbacks(self.rollbacks)
@@ -268,7 +268,7 @@ class Decision:
         short = self.without_details()
         holders = self.holders
         held = b""
-        if all(map(lt, holders, holders[1:])):  # else bits would not restore their order
+        if all(map(lt, holders, holders[1:], strict=False)):  # else bits would not restore their order
             peers = self.roster.each("members", "peer_id")
             holding = set(holders)
             held = to_marks([peer in holding for peer in peers])

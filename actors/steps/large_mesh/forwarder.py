@@ -11,7 +11,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TypeVar
 
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.consensus.proof import Signatures
@@ -23,8 +22,6 @@ from actors.steps.large_mesh.tree import MAX_LEVELS, Tree, tag_of
 from actors.steps.shared.effects import EVERYONE, Effect, Send
 from actors.steps.shared.step_state import StepContext
 from actors.transport.wire.errors import WireError
-
-T = TypeVar("T")
 
 CONTACT_HEARTBEATS = 10
 """A link that the other side has used is taken for this long, rather than the tree."""
@@ -354,7 +351,7 @@ class Forwarder:
         self._paths.forget(peer)
 
 
-def _batches(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def _batches[T](items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Divide items among envelopes."""
     batch: list[T] = []
     room = MAX_CONTENTS

@@ -13,7 +13,6 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median_low
-from typing import Generic, TypeVar
 
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.shared.setup import StepSetup
@@ -21,7 +20,6 @@ from actors.steps.shared.setup import StepSetup
 PATIENCE = 0.25
 """A straggler is always waited for this share of the shortest timeout, so that a short delay changes no route."""
 
-Key = TypeVar("Key", bound=Hashable)
 Segment = tuple[str, ...]
 """A part of a route: one worker, or the two workers at the ends of a link."""
 
@@ -44,7 +42,7 @@ def segments(route: PlannedRoute) -> set[Segment]:
     return {*((worker,) for worker in route.replicas), *pairwise(route.replicas)}
 
 
-class StragglerWatch(Generic[Key]):
+class StragglerWatch[Key: Hashable]:
     """Follows the microbatches of one plan.
 
     Args:

@@ -152,7 +152,7 @@ class WeightFetcher(Part):
         elements = self._missing.elements if self._missing is not None else ()
         if len(offer.types) != len(elements) or not set(offer.types) <= held_types(self._context.setup.model):
             return None
-        chunking = weights_chunking(sum(map(stored_bytes, offer.types, elements)))
+        chunking = weights_chunking(sum(map(stored_bytes, offer.types, elements, strict=False)))
         return chunking if chunking.fits(offer.chunks) else None
 
     def _offers(self) -> dict[WeightsOffer, list[str]]:

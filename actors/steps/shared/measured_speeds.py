@@ -70,7 +70,7 @@ class MeasuredSpeeds:
 
     def links(self, peers: Sequence[str]) -> list[float]:
         """Return the bytes/s of the slower direction of some peers' links."""
-        return list(map(min, self.uplinks(peers), self.downlinks(peers)))
+        return list(map(min, self.uplinks(peers), self.downlinks(peers), strict=False))
 
     def is_downlink_slower(self, peer: str) -> bool:
         """Whether that is the slower direction of a peer's link."""

@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import combinations
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -55,15 +55,12 @@ class _Signable(Protocol):
     def signature(self) -> bytes: ...
 
 
-Statement = TypeVar("Statement", bound=_Signable)
-
-
-def signed(proofs: DecisionProofs, statement: Statement) -> Statement:
+def signed[Statement: _Signable](proofs: DecisionProofs, statement: Statement) -> Statement:
     """Return a statement with this participant's signature."""
     return replace(statement, signature=proofs.sign_statement(type(statement).__name__, statement))
 
 
-def is_signed(proofs: DecisionProofs, peer: str, statement: Statement) -> bool:
+def is_signed[Statement: _Signable](proofs: DecisionProofs, peer: str, statement: Statement) -> bool:
     """Whether a peer has signed a statement."""
     return proofs.has_stated(peer, type(statement).__name__, replace(statement, signature=b""), statement.signature)
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Hashable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from actors.transport.connections.address import join_address
 from actors.transport.connections.connection import SHUTDOWN_S, Connection
@@ -37,7 +37,6 @@ _ACTIVE_S = 2.0
 """A source that begins nothing for this long is forgotten, and begins with a full share."""
 _MAX_MEMBER_SOURCES = 1024
 
-Entry = TypeVar("Entry", bound=Hashable)
 MAX_SILENT = 256
 """Connections that have not sent a byte. Dialling participants send their first bytes at once."""
 MAX_HANDSHAKES = 64
@@ -118,7 +117,7 @@ class FairRate:
         return True
 
 
-class FairPlaces(Generic[Entry]):
+class FairPlaces[Entry: Hashable]:
     """A limited number of places. When they are full, the source with the most of them loses its oldest one.
 
     Sources of members lose none to others, unless they have more than a quarter of all places.
@@ -249,7 +248,7 @@ class Acceptor:
         for _ in range(MAX_ACCEPTED):
             try:
                 sock, address = listener.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:  # out of file descriptors: retrying at once would only use the processor
                 self._refusals.count("accept", f"cannot accept a connection: {error}")
@@ -295,7 +294,7 @@ class Acceptor:
         """Begin the TLS handshake, if this is one and its source may."""
         try:
             first = incoming.sock.recv(1, socket.MSG_PEEK)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError as error:
             self._refuse(incoming, f"{type(error).__name__}: {error}")

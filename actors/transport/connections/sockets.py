@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import psutil
 from aiohappyeyeballs import AddrInfoType, start_connection
@@ -58,7 +58,6 @@ _warned: set[str] = set()
 """The faults of proxies that this process has logged."""
 _MAX_REMEMBERED = 256
 
-AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.BufferedProtocol)
 _Attempt = Callable[[], Coroutine[None, None, socket.socket]]
 
 
@@ -79,7 +78,7 @@ async def open_listener(host: str, port: int, buffer: int | None) -> socket.sock
     return listener
 
 
-async def dial(
+async def dial[AnyProtocol: asyncio.BufferedProtocol](
     address: str,
     context: ssl.SSLContext,
     factory: Callable[[], AnyProtocol],
@@ -235,7 +234,7 @@ async def _connect_directly(addresses: Sequence[str], buffer: int | None, *, sha
     return await start_connection(infos, happy_eyeballs_delay=delay, socket_factory=factory)
 
 
-async def secure(
+async def secure[AnyProtocol: asyncio.BufferedProtocol](
     sock: socket.socket, context: ssl.SSLContext, factory: Callable[[], AnyProtocol], handshake_s: float
 ) -> AnyProtocol:
     """Do the TLS handshake of the side that has connected. Raises OSError."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from actors.transport.wire.schema import Lane
 
@@ -86,11 +86,8 @@ class PieceSource(Protocol):
         """Return the next bytes, or None."""
 
 
-AnyPieceSource = TypeVar("AnyPieceSource", bound=PieceSource)
-
-
 @dataclass(frozen=True)
-class PieceInFlight(Generic[AnyPieceSource]):
+class PieceInFlight[AnyPieceSource: PieceSource]:
     """Bytes that have left the sender."""
 
     at: float
@@ -99,7 +96,7 @@ class PieceInFlight(Generic[AnyPieceSource]):
     piece: memoryview
 
 
-class UplinkSchedule(Generic[AnyPieceSource]):
+class UplinkSchedule[AnyPieceSource: PieceSource]:
     """Decides which connection's bytes leave next over one uplink."""
 
     def __init__(self, shape: Shape) -> None:

@@ -81,7 +81,7 @@ async def read_request(
                 return None
             body = await read_exactly(sock, length)
             signature = await read_exactly(sock, SIGNATURE_BYTES)
-    except (TimeoutError, EOFError):
+    except TimeoutError, EOFError:
         return None
     request = _parse(body)
     return request if request is not None and verify(request.sender, _signed(body), signature) else None
@@ -101,7 +101,7 @@ async def read_exactly(sock: socket.socket, count: int) -> bytes:
 def _parse(body: bytes) -> RelayRequest | None:
     try:
         run_id, sender, to, token, inside = unpack_untrusted(body)
-    except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError):
+    except ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError:
         return None
     if (
         type(run_id) is not str

@@ -349,6 +349,6 @@ def is_signed(peer_id: str, body: bytes, signature: bytes) -> bool:
     """Return whether the participant with this id has signed `body`. libsodium is twice as fast as OpenSSL."""
     try:
         VerifyKey(bytes.fromhex(peer_id)).verify(body, signature)
-    except (BadSignatureError, ValueError):
+    except BadSignatureError, ValueError:
         return False
     return True

@@ -36,7 +36,7 @@ class Succession:
             return _SUCCESSION.validate_json((folder / FILE).read_bytes())
         except FileNotFoundError:
             return Succession()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise IdentityError(f"{folder / FILE} is damaged; delete it, and repeat the command") from None
 
     def save(self, folder: Path, authority: str) -> None:

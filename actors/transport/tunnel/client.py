@@ -41,7 +41,7 @@ async def attached(relay: str, identity: Identity, *, is_host: bool = True) -> A
         try:
             token = protocol.AS_HOST if is_host else protocol.AS_MEMBER
             reader = await stack.enter_async_context(_attached(relay, identity, token))
-        except (ConnectionResetError, ValueError):  # the relay may have been started with a later host's key
+        except ConnectionResetError, ValueError:  # the relay may have been started with a later host's key
             if not is_host:
                 raise
             reader = await stack.enter_async_context(_attached(relay, identity, protocol.ATTACH))

@@ -71,6 +71,6 @@ def compiles(point: Point, change: Change) -> bool:
     try:
         tree = ast.parse(point.source.changed(change))
         compile(tree, point.source.name, "exec", dont_inherit=True)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     return ast.dump(tree) != ast.dump(point.source.tree)

@@ -41,5 +41,5 @@ def queued(process: str) -> float:
     """Return the seconds in which the first thread of a process was ready but had no processor."""
     try:
         return int(Path(f"/proc/{process}/schedstat").read_text().split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0.0

@@ -12,12 +12,11 @@ import sys
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.mutation.running.targets import PRELOADED, SEEDS
 
 ROOT = Path(__file__).resolve().parents[3]
-Job = TypeVar("Job")
 
 
 class WorkerError(Exception):
@@ -74,7 +73,7 @@ class Link:
                     stream.close()
 
 
-def share(links: list[Link], jobs: Iterable[Job], work: Callable[[Link, Job], None]) -> None:
+def share[Job](links: list[Link], jobs: Iterable[Job], work: Callable[[Link, Job], None]) -> None:
     """Run all jobs, each on the next free worker. The first error ends all workers."""
     waiting: queue.SimpleQueue[Job] = queue.SimpleQueue()
     for job in jobs:

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from actors.faults.lies import Liar
 from actors.steps.shared.effects import Effect, Send
@@ -36,8 +36,6 @@ from benchmarks.open.world import GC_THRESHOLD
 from tests.worlds.faulty.bugs import Bug, Mode, all_bugs
 from tests.worlds.faulty.sender import FaultySender
 from tests.worlds.field_subjects import Subject
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -66,7 +64,7 @@ class Case:
         return "\n".join([*self.log, head if self.is_new else f"{head} (a known course)"])
 
 
-def _forked(work: Callable[[], Result]) -> Result:
+def _forked[Result](work: Callable[[], Result]) -> Result:
     """Return the result of work that is done on a copy of this process."""
     reader, writer = os.pipe()
     if not (child := os.fork()):

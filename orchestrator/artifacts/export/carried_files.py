@@ -58,7 +58,7 @@ def carried_files(saved: SavedModel, written: Collection[str]) -> Carried:
                 found.files[name] = path
             else:
                 found.left_out.append(name)
-    except (PretrainedError, OSError):
+    except PretrainedError, OSError:
         found.left_out.append("any licence and tokenizer.model, which could not be fetched")
     return found
 
@@ -68,5 +68,5 @@ def _has_vocabulary(saved: SavedModel, definition: Path | None) -> bool:
     try:
         own = json.loads(saved.tokenizer.tokenizer.dump())["model"]["vocab"]
         return definition is not None and own == json.loads(read_small_file(definition, MAX_WHOLE))["model"]["vocab"]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return False

@@ -300,7 +300,7 @@ def _build(
 def _check_device(config: ModelConfig, device: str) -> None:
     try:
         torch.zeros(1, device=device).item()
-    except (RuntimeError, AssertionError, ImportError):
+    except RuntimeError, AssertionError, ImportError:
         raise ValueError(f"This machine's torch has no device {device!r}. Use cpu, or cuda with a GPU.") from None
     needed = weight_bytes(config, whole_stage(config), 2 if config.dtype == "bf16" else 4, on_gpu=False).total
     free = available_memory()

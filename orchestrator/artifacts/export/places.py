@@ -102,7 +102,7 @@ def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
         report = json.loads(content)
         run = str(report["run_id"])
         named = str(report["config"]["checkpoint"]["url"])
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         raise NoCheckpointError(f"there is no checkpoint, and {REPORT} does not say where they are.") from None
     if report["config"]["checkpoint"].get("keepers") and (kept := store_named(run)) != run:
         return kept, run

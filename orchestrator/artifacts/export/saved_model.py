@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -27,7 +26,6 @@ from sharding.config import CodecConfig, LayoutConfig, ModelConfig
 from sharding.plan.presets import check_model
 from sharding.pretrained.hub import PretrainedError
 
-T = TypeVar("T")
 KeySource = Callable[[Store, Manifest], tuple[bytes, ...]]
 """Returns the keys of all layers of a checkpoint, none for a plain one. Raises ValueError."""
 
@@ -85,7 +83,7 @@ def open_saved_model(place: str, commit: int | None = None, base: str = "") -> S
     return _saved_model(find_checkpoint(place, commit), base, own_keys)
 
 
-def with_saved_model(
+def with_saved_model[T](
     place: str,
     commit: int | None,
     base: str,
@@ -137,7 +135,7 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
         layout = _section(settings, "layout", LayoutConfig)
         seq_len = int(settings["train"]["seq_len"])
         check_model(model)
-    except (ValidationError, ValueError, KeyError):
+    except ValidationError, ValueError, KeyError:
         raise IncompatibleError(
             f"checkpoint {manifest.id.folder} has no settings of a model that this version of Tessera knows."
         ) from None
@@ -165,5 +163,5 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
     )
 
 
-def _section(settings: Settings, name: str, kind: type[T]) -> T:
+def _section[T](settings: Settings, name: str, kind: type[T]) -> T:
     return TypeAdapter(kind).validate_python(settings[name])

@@ -308,7 +308,7 @@ def _rates(manifest: Manifest, before: Settings, config: RunConfig) -> str:
         updates = config.codec_steps.updates_before(manifest.id.commit)
         was = learning_rate(old.optimizer, max(0, updates - 1), old.train.steps)
         will_be = learning_rate(new.optimizer, updates, new.train.steps)
-    except (ValueError, LookupError, TypeError):  # the checkpoint's config is damaged
+    except ValueError, LookupError, TypeError:  # the checkpoint's config is damaged
         return ""
     if will_be <= JUMP * was or new.optimizer.schedule_start == updates:
         return f", and goes from {was:.3g} to {will_be:.3g}"

@@ -28,7 +28,7 @@ def remembered_folder(pin: str) -> str:
     """Return the folder in which a run last found the model with this `model.pretrained_hash`; empty if none did."""
     try:
         return os.fsdecode(_note(pin).read_bytes())
-    except (OSError, UnusableFolderError):
+    except OSError, UnusableFolderError:
         return ""
 
 

@@ -190,7 +190,7 @@ def advice(store_url: str, tokenizer: str) -> str:
     """Return how to use the tokenizer of the checkpoints at a URL, whose run had this `data.tokenizer_hash`."""
     try:
         return f"set data.tokenizer={stored_tokenizer(store_url, tokenizer)}"
-    except (StoreError, DataError):
+    except StoreError, DataError:
         return "use the same tokenizer"
 
 

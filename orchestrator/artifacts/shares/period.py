@@ -82,7 +82,7 @@ def read_counted(path: str, runs: Sequence[CountedRun]) -> Counted:
             counted = TypeAdapter(Counted).validate_python(json.loads(file.read(MAX_BYTES))["counted"])
     except OSError as error:
         raise ValueError(f"--since {path} cannot be read: {error.strerror or error}.") from None
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         raise ValueError(
             f"--since {path} is not a whole statement as `tessera shares` writes it with --save."
         ) from None

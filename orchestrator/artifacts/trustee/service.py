@@ -168,7 +168,7 @@ class Trustee:
                 return
         except StoreError:
             raise
-        except (NoCheckpointError, TooEarlyError):  # of long ago, or still being copied
+        except NoCheckpointError, TooEarlyError:  # of long ago, or still being copied
             self._early[path] = request.checkpoint.folder
             return
         except ValueError as error:
@@ -232,7 +232,7 @@ class Trustee:
             outcome = self._grant(request, manifest)
         except DamagedError as error:
             outcome = Refusal(str(error), damaged=True)
-        except (StoreError, TooEarlyError):
+        except StoreError, TooEarlyError:
             raise
         except (TrusteeError, OSError) as error:
             self._say(str(error))

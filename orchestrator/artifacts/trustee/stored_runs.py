@@ -174,7 +174,7 @@ class StoredRuns:
                 data = mailbox.read(self.store, path)
                 try:
                     self._runs[path] = StoredRun(self.store, data, self.signatures)
-                except (ValueError, TypeError, AttributeError, RecursionError):  # anybody may have put it there
+                except ValueError, TypeError, AttributeError, RecursionError:  # anybody may have put it there
                     self._runs[path] = None
         return [run for path in paths if (run := self._runs[path]) is not None and run.genesis.run_id == run_id]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from actors.interface.serve_config import SHARED_SERVE_SETTINGS
 from actors.steps.consensus.commit_record import CommitRecord
@@ -36,7 +36,6 @@ ROUNDED = ("seconds", "tokens_per_s")
 """Totals whose last digits depend on the order of the sum."""
 DETAILS = ("stages", "counted", "hashes", "throughput")
 """The fields of a step that only the details of its decision prove."""
-T = TypeVar("T")
 
 
 def differences(
@@ -78,7 +77,7 @@ def _details(genesis: Genesis, run: ProvenRun) -> Iterator[str]:
         yield f"The decisions lack who has counted what in {steps}, so that is not proven."
 
 
-class SeriesCheck(Generic[T]):
+class SeriesCheck[T]:
     """Compares `steps` or `validation` of a report with the proven points, which it takes in order.
 
     A thinned series must have the last point, and the first one and the peaks of each interval.

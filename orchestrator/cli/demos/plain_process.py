@@ -64,7 +64,7 @@ class PlainProcess:
             if not self._connection.poll(timeout_s):
                 raise PlainProcessError(f"it has not answered within {timeout_s:.0f} s")
             answer = self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise PlainProcessError("its process has ended") from None
         if isinstance(answer, PlainProcessError):
             raise answer
@@ -85,7 +85,7 @@ def _serve(config: RunConfig, connection: Connection) -> None:
             sampling = Sampling(temperature=TEMPERATURE, seed=seed)
             texts.append("".join(model.stream(prompt, max_tokens=TEXT_TOKENS, sampling=sampling)))
         connection.send(texts)
-    except (EOFError, BrokenPipeError):  # the driver has ended
+    except EOFError, BrokenPipeError:  # the driver has ended
         return
     except Exception as error:  # the driver shows it
         connection.send(PlainProcessError(reason(error)))

@@ -256,7 +256,7 @@ class Notice:
             if "cut" in values:
                 notice = _with_cut(notice, _CUT_START.validate_python(values["cut"]))
             return notice
-        except (KeyError, TypeError, RecursionError):
+        except KeyError, TypeError, RecursionError:
             raise ValueError("it is no notice") from None
 
 

@@ -73,7 +73,7 @@ class Declaration:
             values = json.loads(data)
             found = _DECLARATION.validate_python(values["declaration"])
             signature = bytes.fromhex(values["signature"])
-        except (KeyError, TypeError, RecursionError):
+        except KeyError, TypeError, RecursionError:
             raise ValueError("it is no declaration") from None
         if not is_signed(found.boxes[0].peer_id, _text(values["declaration"]), signature):
             raise ValueError("its lab has not signed it")
@@ -180,7 +180,7 @@ def read_mailed(path: Path) -> bytes:
     try:
         values, _ = json.JSONDecoder().raw_decode(text, max(0, text.find("{")))
         return json.dumps(values, indent=1).encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return b""
 
 

@@ -269,7 +269,7 @@ def _checked_founding(path: Path, signed: bytes) -> tuple[Notice, list[Path]]:
     """Return the notice in a file, and the folders of this lab's boxes that it gives a stage."""
     try:
         run_id = json.loads(signed)["notice"]["run_id"]
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         run_id = ""
     if not (run_id and isinstance(run_id, str)):
         raise ConfigError(f"{path} is not what `tessera host --found` writes. Ask for it again, as an attachment.")

@@ -58,7 +58,7 @@ def values_of(change: SetSettings) -> dict[str, Any]:
     """Return the settings of a change by their keys; none if they are malformed."""
     try:
         values = json.loads(change.settings)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return values if isinstance(values, dict) else {}
 

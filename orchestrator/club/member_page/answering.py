@@ -90,7 +90,7 @@ async def write_answer(model: ClubModel, question: Question, answer: Answer, *, 
         except ApiError as error:
             problem = str(error)
             may_pass = error.status in (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.TOO_MANY_REQUESTS)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             problem = NO_CONNECTION
             may_pass = True
         if may_pass:

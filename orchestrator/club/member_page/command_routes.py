@@ -229,7 +229,7 @@ def _has_open_request() -> bool:
     """Whether there is an export to take back. One that the trustees have refused has ended by itself."""
     try:
         return bool(pending_requests())
-    except (ValueError, OSError):  # taking it back says what is wrong
+    except ValueError, OSError:  # taking it back says what is wrong
         return True
 
 

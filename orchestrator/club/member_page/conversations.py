@@ -169,7 +169,7 @@ class Conversations:
         path = self.path(name)
         try:
             return Conversation.model_validate(current_conversation(json.loads(path.read_bytes())))
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        except ValueError, LookupError, TypeError, AttributeError, RecursionError:
             raise ValueError("This conversation is damaged, or a newer Tessera has stored it.") from None
 
     def save(self, name: str, conversation: Conversation) -> None:

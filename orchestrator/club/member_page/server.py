@@ -252,7 +252,7 @@ class PageServer:
             response.headers["Access-Control-Allow-Origin"] = "*"
         try:
             await forward(request, response, self._session, gateway.url, headers | gateway.headers)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             raise ApiError.because(Reason.UNAVAILABLE, "The club is starting again. Try again soon.") from None
         return response
 
@@ -369,7 +369,7 @@ async def _credit_of(folder: Path) -> dict[str, Any]:
     try:
         async with asyncio.timeout(CREDIT_S):
             rows = json.loads((await process.communicate())[0])["contributors"]
-    except (TimeoutError, ValueError):  # no work is proven yet
+    except TimeoutError, ValueError:  # no work is proven yet
         return {}
     finally:
         if process.returncode is None:

@@ -61,7 +61,7 @@ def shown(answer: Answer, html: str) -> dict[str, Any]:
     return answer.model_dump(exclude={"correction"}) | {"html": html, "left_out_note": left_out_note(answer.left_out)}
 
 
-async def answer_lines(answer: Answer, writing: asyncio.Task[None]) -> AsyncGenerator[bytes, None]:
+async def answer_lines(answer: Answer, writing: asyncio.Task[None]) -> AsyncGenerator[bytes]:
     """Yield the changes of an answer while a task writes it. The last line has all of it, and `done`."""
     changes = Changes()
     sent_at = time.monotonic()

@@ -54,7 +54,7 @@ class Verdicts:
         """Delete the unsent judgements that quote a conversation, unless another one has made the same."""
         try:
             conversation = store.load(name)
-        except (FileNotFoundError, ValueError):  # a damaged one can be deleted, too
+        except FileNotFoundError, ValueError:  # a damaged one can be deleted, too
             return
         unsent = self._feedback.items()
         names = {one["name"] for place in _judged(conversation) for one in _quoting(conversation, place, unsent)}

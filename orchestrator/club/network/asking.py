@@ -148,7 +148,7 @@ def _ask(
             is_believed = [one.peer_id for one in notice.founders[:1]] == [peer_id]
             decision = line.decode() if is_believed and REFERENCE.fullmatch(line.decode()) else ""
             return Answer(address, notice, signed, decision) if notice.run_id == greeter.run_id else None
-    except (OSError, ValueError, WireError):
+    except OSError, ValueError, WireError:
         return None
     why = "".join(filter(str.isprintable, data.removeprefix(REFUSED)[:200].decode(errors="replace")))
     raise ConfigError(f"The host of {greeter.run_id} refuses this machine: {why}.")

@@ -97,7 +97,7 @@ class RollCall:
                 return address, self._network.exchange(self._greeter, address, request)[1]
             except OwnPortError:  # the relay passes all calls to this lab
                 return address, roll_answer(self._folder, identity.peer_id, request)
-            except (OSError, ValueError, WireError):
+            except OSError, ValueError, WireError:
                 return address, b""
 
         answers = {at: data for at, data in self._network.at_each(addresses, exchange) if data.startswith(PRESENT)}

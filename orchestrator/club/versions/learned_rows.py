@@ -156,7 +156,7 @@ def _learned(
             rows = iter(np.split(stored["ids"], np.cumsum(stored["lengths"])))
             sources = zip(stored["names"], stored["are_contributed"], stored["counts"], strict=True)
             found = [_SourceRows(str(name), bool(of), list(islice(rows, count))) for name, of, count in sources]
-    except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
+    except OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile:
         say(f"This machine has no copy of the host's data of version {version.number}, so they are not replayed.")
         return []
     staying = [one for one in found if not one.is_contributed or one.name in accepted]

@@ -136,7 +136,7 @@ def kept_settings(folder: Path, number: int) -> DataConfig | None:
     kept = folder / DATA / f"v{number}"
     try:
         stored = _SECTION.validate_json((kept / SETTINGS).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return replace(stored, kept_tokens=str(kept))  # the folder may be on another machine by now
 

@@ -35,7 +35,7 @@ def check_encoding(encoding: str) -> None:
     """Raise DataError unless this is empty or the name of a text encoding."""
     try:
         "a".encode(encoding or "utf-8")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise DataError(
             f"data.encoding '{encoding}' is no encoding; use a name of Python's, such as cp1252, cp1251, gbk, "
             "shift_jis or utf-16-le."

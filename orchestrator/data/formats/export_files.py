@@ -83,7 +83,7 @@ def read_ratings(content: bytes, path: str) -> RatedDown:
         )
     try:
         return rated_down_in(json.loads(content) if content.strip() else [])
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         raise DataError(
             f"{path} does not have ratings as ChatGPT writes them; export it again, or remove it."
         ) from None

@@ -37,7 +37,7 @@ def _messages(elements: Iterable[tuple[object, str]]) -> list[Message]:
         program = program or messenger_of(element)
         try:
             messages.append(READERS[program](element))  # type: ignore[arg-type]
-        except (AttributeError, KeyError, TypeError):
+        except AttributeError, KeyError, TypeError:
             raise DataError(f"{place} is not as {program or 'a messenger'} writes a message; remove it.") from None
     times = [one.time for one in messages if one.time is not None]
     return messages[::-1] if times and times[0] > times[-1] else messages

@@ -30,7 +30,7 @@ def read_mailbox(stream: BinaryIO, field: str, path: str, reading: Reading) -> I
         place = f"{name}, line {line}"
         try:
             text, attachments = _message_text(record)
-        except (ValueError, LookupError, AttributeError, TypeError, RecursionError):  # `email` has no error of its own
+        except ValueError, LookupError, AttributeError, TypeError, RecursionError:  # `email` has no error of its own
             reading.notes.add(Topic.SKIPPED, "with a damaged message", place)
             continue
         reading.notes.add(Topic.REMOVED, "attachments", name, attachments)
@@ -103,7 +103,7 @@ def _message_text(record: bytes) -> tuple[str, int]:
         charset = body.get_content_charset("us-ascii")
         try:
             text = content.decode("utf-8" if charset == "us-ascii" else charset)
-        except (UnicodeDecodeError, LookupError):
+        except UnicodeDecodeError, LookupError:
             text = content.decode("utf-8", "replace")
         text = text.replace("\r\n", "\n")
         if body.get_content_subtype() == "html":

@@ -76,7 +76,7 @@ def begins_like_json(beginning: bytes, is_whole: bool) -> bool:
     except json.JSONDecodeError as error:
         printed = parsed_list(f"[{text.splitlines()[0]}]")
         return isinstance(printed, list) or (not is_whole and may_go_on(error))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True
     return text[end:].lstrip()[:1] in ("", "{", "[", ",")
 

@@ -22,7 +22,7 @@ def parsed(value: object, brackets: str = "[{") -> Any:
     for parse in (json.loads, printed_value):
         try:
             return parse(value.strip())
-        except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+        except ValueError, TypeError, SyntaxError, RecursionError, MemoryError:
             continue
     return value
 

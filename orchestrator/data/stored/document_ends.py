@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import numpy as np
 
@@ -17,8 +16,6 @@ from orchestrator.data.stored.bin_ids import FileIds, JoinedFiles
 from orchestrator.data.stored.place import side_by_side
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
-
-T = TypeVar("T")
 
 _FILES = 512
 _PLACES = 64
@@ -126,5 +123,5 @@ def _starts(tokens: int, most: int) -> Sequence[int]:
     return _evenly(range(0, tokens, _SAMPLE_TOKENS), most)
 
 
-def _evenly(items: Sequence[T], most: int) -> Sequence[T]:
+def _evenly[T](items: Sequence[T], most: int) -> Sequence[T]:
     return items[:: max(1, -(-len(items) // most))]

@@ -135,5 +135,5 @@ class ValidationSet:
             return TypeAdapter(ValidationSet).validate_json((folder / VALIDATION).read_bytes())
         except FileNotFoundError:
             return None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise DataError(f"{folder / VALIDATION} is damaged. Restore it from a backup.") from None

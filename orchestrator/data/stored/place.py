@@ -7,14 +7,10 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from http import HTTPStatus
-from typing import TypeVar
 
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 from orchestrator.data.errors import DataError
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 READ_S = 60.0
 """The time limit for a read with its retries. Longer: a store that hangs is noticed later. Shorter: a busy one is given
@@ -46,7 +42,7 @@ def _is_outage(error: BaseException | None) -> bool:
     return False
 
 
-def in_background(work: Callable[[], R]) -> Future[R]:
+def in_background[R](work: Callable[[], R]) -> Future[R]:
     """Run `work` in a thread that, unlike those of an executor, does not keep the process from ending."""
     future: Future[R] = Future()
 
@@ -60,7 +56,7 @@ def in_background(work: Callable[[], R]) -> Future[R]:
     return future
 
 
-def side_by_side(read: Callable[[T], R], items: Sequence[T]) -> Iterator[R]:
+def side_by_side[T, R](read: Callable[[T], R], items: Sequence[T]) -> Iterator[R]:
     """Yield the result for each item, in order, with up to `AT_ONCE` under way."""
     for first in range(0, len(items), AT_ONCE):
         for future in [in_background(partial(read, item)) for item in items[first : first + AT_ONCE]]:
@@ -109,7 +105,7 @@ class Place:
             return {}
         try:
             return self.store.sizes() if self.store.is_local else in_background(self.store.sizes).result(READ_S)
-        except (StoreError, TimeoutError):
+        except StoreError, TimeoutError:
             return {}
 
     def damaged(self, name: str, how: str = "is damaged or was changed") -> DataError:

@@ -120,7 +120,7 @@ def parse_manifest(content: bytes, source: str) -> Manifest:
             manifest = TypeAdapter(Manifest).validate_python(stored["corpus"] | {"version": version})
             if len(manifest.shards) == -(-manifest.whole.tokens // manifest.shard_tokens):
                 return manifest
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         version = None
     if isinstance(version, int) and version > VERSION:
         raise DataError(f"'{source}' has shards of format {version}, and this Tessera reads {VERSION}; update it.")
@@ -205,7 +205,7 @@ def pack_blocks(ids: Tokens, tokens: int) -> tuple[bytes, str]:
     for height in range(depth):
         hashes = np.frombuffer(b"".join(level), np.uint8).reshape(-1, _HASH_BYTES)
         blocks["path"][:, height] = hashes[(np.arange(count) >> height) ^ 1]
-        level = list(map(_node, level[::2], level[1::2]))
+        level = list(map(_node, level[::2], level[1::2], strict=False))
     return blocks.tobytes(), level[0].hex()
 
 

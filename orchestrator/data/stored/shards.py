@@ -212,7 +212,7 @@ def find_shards(source: str) -> Shards | None:
             content = first.whole(SHARDS_MANIFEST, _MANIFEST_BYTES)
         except NoAnswerError:
             raise
-        except (FileNotFoundError, StoreError, DataError):  # the search for files says what is wrong with a source
+        except FileNotFoundError, StoreError, DataError:  # the search for files says what is wrong with a source
             continue
         if is_remote and b'"shard_tokens"' not in content:  # some servers have a page for every path
             return None

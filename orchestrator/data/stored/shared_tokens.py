@@ -83,7 +83,7 @@ def shared_data(folder: Path) -> DataConfig | None:
         data = _MIX.validate_json((folder / FILE).read_bytes()).data(folder)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise DataError(f"{folder / FILE} is damaged. Delete its folder, which is then written again.") from None
     # Otherwise the name of a source would be looked up on this machine.
     if not data.mix or any(find_kept(one) is None for one in all_sources(data)):

@@ -358,7 +358,7 @@ def _as_its_class_splits(source: str, definition: str, config: dict[str, Any], r
         parsed = json.loads(definition) if kind in ("LlamaTokenizer", "GPT2Tokenizer") else {}
         part, steps = ("normalizer", "normalizers") if kind == "LlamaTokenizer" else ("pre_tokenizer", "pretokenizers")
         types = [step["type"] for step in parsed[part][steps]]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return definition
     if types == ["Digits", "ByteLevel"]:
         parsed[part] = parsed[part][steps][1]

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import numpy as np
 
@@ -42,7 +42,6 @@ from orchestrator.data.tokens.repeats import REPEAT
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, Tokenizer, restore
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 _FORMAT = "11"
 """Format version of the cache. Increase it when the same corpus gives other ids or another record."""
 
@@ -128,7 +127,7 @@ def key_without_copies(key: str) -> str:
     return digest(key, "without copies")
 
 
-def not_copies(documents: Iterable[tuple[int, T]], repeats: id_store.Tokens) -> Iterator[T]:
+def not_copies[T](documents: Iterable[tuple[int, T]], repeats: id_store.Tokens) -> Iterator[T]:
     """Take pairs of number and document, and yield the documents that do not equal an earlier one."""
     # Both are in the order of the corpus, so one pass suffices, and no set of numbers has to fit into memory.
     copy_numbers = (int(repeat["number"]) for repeat in repeats if repeat["is_copy"])

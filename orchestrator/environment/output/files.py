@@ -113,7 +113,7 @@ class Journal:
 def _line(record: Mapping[str, Any]) -> bytes:
     try:
         text = _compact(record).encode()
-    except (TypeError, ValueError):  # few lines need `plain`, which takes ten times as long
+    except TypeError, ValueError:  # few lines need `plain`, which takes ten times as long
         text = _compact(plain(record)).encode()
     return text + b"\n"
 

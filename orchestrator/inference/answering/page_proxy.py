@@ -53,7 +53,7 @@ class PageProxy:
         try:
             async with aiohttp.ClientSession(timeout=GATEWAY_TIMEOUT) as session:
                 await forward(request, response, session, self.url, headers)
-        except (aiohttp.ClientError, TimeoutError, ValueError):
+        except aiohttp.ClientError, TimeoutError, ValueError:
             raise web.HTTPBadGateway from None
         return response
 
@@ -77,7 +77,7 @@ async def forward(
             await response.prepare(request)
             async for data in reply.content.iter_any():
                 await response.write(data)
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         if not response.prepared:
             raise
         if request.transport is not None:  # so that the client does not take a part for the whole

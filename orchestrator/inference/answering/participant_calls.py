@@ -20,7 +20,7 @@ async def answer_of(call: Any, timeout_s: float = ANSWER_S) -> Any:
     try:
         async with asyncio.timeout(timeout_s):
             return await call
-    except (TimeoutError, ray.exceptions.RayError):
+    except TimeoutError, ray.exceptions.RayError:
         return None
 
 

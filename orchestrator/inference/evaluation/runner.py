@@ -160,7 +160,7 @@ def _add_to_report(folder: Path, figures: list[Figure]) -> None:
         write_atomic(folder / "report.html", render_page(report))
         write_atomic(folder / REPORT, dump(report))
         _say(f"Report: {folder / 'report.html'}")
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         _say(f"The figures are saved in {folder}, but its report cannot be read or written.")
 
 

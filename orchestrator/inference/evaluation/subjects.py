@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from actors.inference.serving.requests import Reason, RefusedError, Request, ServedModel, Update
 from orchestrator.inference.gateway.answer_text import AnswerText
@@ -16,8 +16,6 @@ from sharding.sampling.rule import Score
 if TYPE_CHECKING:
     from orchestrator.artifacts.export.generation import TextModel
 
-T = TypeVar("T")
-R = TypeVar("R")
 Advance = Callable[[], object]
 """A function that is called after each text, for a progress bar."""
 CLIENTS = 8
@@ -142,7 +140,7 @@ def _written(text: AnswerText, ids: Iterable[int]) -> str:
     return written
 
 
-async def _for_all(groups: Sequence[Sequence[T]], ask: Callable[[T], Awaitable[R]], advance: Advance) -> list[R]:
+async def _for_all[T, R](groups: Sequence[Sequence[T]], ask: Callable[[T], Awaitable[R]], advance: Advance) -> list[R]:
     """Return the result for each item. Several groups are asked at a time, and the items of a group in their order."""
     results: list[list[R]] = [[] for _ in groups]
     waiting = zip(groups, results, strict=True)
@@ -162,7 +160,7 @@ async def _for_all(groups: Sequence[Sequence[T]], ask: Callable[[T], Awaitable[R
     return [one for found in results for one in found]
 
 
-async def _patiently(ask: Callable[[T], Awaitable[R]], item: T) -> R:
+async def _patiently[T, R](ask: Callable[[T], Awaitable[R]], item: T) -> R:
     retries = RETRIES
     while True:
         try:

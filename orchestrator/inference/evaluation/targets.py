@@ -135,6 +135,6 @@ def _reported(folder: Path, *keys: str) -> str:
         value = json.loads((folder / REPORT).read_bytes())
         for key in keys:
             value = value[key]
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return ""
     return str(value)

@@ -59,7 +59,7 @@ class TrainingModel:
         self.commits: set[int] = set()
         """The commits that have answered."""
 
-    async def generate(self, request: Request) -> AsyncGenerator[Update, None]:
+    async def generate(self, request: Request) -> AsyncGenerator[Update]:
         """See `ServedModel`."""
         has_answered = False
         for attempt in range(1, ATTEMPTS + 1):
@@ -129,7 +129,7 @@ def _task_in(path: Path) -> str:
     try:
         values = yaml.load(path.read_bytes(), yaml.BaseLoader)
         return str(values.get("group") or values["task"])
-    except (yaml.YAMLError, AttributeError, KeyError):
+    except yaml.YAMLError, AttributeError, KeyError:
         raise ValueError(f"{path.name} is no task of lm-eval: it has no `task`.") from None
 
 

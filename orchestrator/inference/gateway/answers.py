@@ -140,7 +140,7 @@ def _prompts(body: Body, vocabulary: Vocabulary, context: int) -> list[list[int]
 
 async def pieces_of(
     model: ServedModel, vocabulary: Vocabulary, body: Body, requests: Sequence[Request]
-) -> AsyncGenerator[Piece, None]:
+) -> AsyncGenerator[Piece]:
     """Yield the pieces of all choices as they come. Closing it frees their caches. Raises ApiError."""
     choices = [_choice(model, vocabulary, body, request, index) for index, request in enumerate(requests)]
     try:
@@ -154,7 +154,7 @@ async def pieces_of(
 
 async def _choice(
     model: ServedModel, vocabulary: Vocabulary, body: Body, request: Request, index: int
-) -> AsyncGenerator[Piece, None]:
+) -> AsyncGenerator[Piece]:
     writer = _Writer(vocabulary, body, request, index)
     cached = request.max_tokens + len(request.prompt)
     if pushes_into_reasoning(body, request.grammar):
@@ -259,7 +259,7 @@ class _Writer:
         return tuple(scored)
 
 
-async def _merged(choices: Sequence[AsyncGenerator[Piece, None]]) -> AsyncGenerator[Piece, None]:
+async def _merged(choices: Sequence[AsyncGenerator[Piece]]) -> AsyncGenerator[Piece]:
     """Yield the pieces of several choices. The first error ends all."""
     waiting = {asyncio.ensure_future(anext(choice)): choice for choice in choices}
     try:

@@ -94,7 +94,7 @@ def referred(root: Mapping[str, Any], reference: object) -> object:
     try:
         for part in unquote(reference).split("/")[1:]:
             found = found[int(part) if isinstance(found, list) else part.replace("~1", "/").replace("~0", "~")]
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return None
     return found
 

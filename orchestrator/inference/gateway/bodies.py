@@ -7,7 +7,7 @@ change the answer.
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn, get_type_hints
 
 from pydantic import (
     AfterValidator,
@@ -320,10 +320,7 @@ class ChatBody(Body):
         return tools
 
 
-B = TypeVar("B", bound=Body)
-
-
-def read_body(kind: type[B], content: bytes) -> B:
+def read_body[B: Body](kind: type[B], content: bytes) -> B:
     """Return a request. Raises ApiError."""
     try:
         given = json.loads(content, parse_constant=_no_number)

@@ -128,7 +128,7 @@ class Gateway:
             async with asyncio.timeout(CLIENT_S):
                 await response.prepare(request)
                 await response.write_eof()
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             _hang_up(request)
         return response
 
@@ -237,7 +237,7 @@ class Gateway:
             self.under_way -= answers
 
     async def _stream(
-        self, request: web.Request, caller: Caller, reply: Reply, pieces: AsyncGenerator[Piece, None]
+        self, request: web.Request, caller: Caller, reply: Reply, pieces: AsyncGenerator[Piece]
     ) -> web.StreamResponse:
         """Send server-sent events. The headers wait for the first piece, so that a refusal has its status."""
         piece: Piece | None = await anext(pieces)
@@ -256,14 +256,14 @@ class Gateway:
                     self._guard.check(caller)
                     await send(reply.chunks(piece))
                     piece = await anext(pieces, None)
-            except (TimeoutError, ConnectionError):
+            except TimeoutError, ConnectionError:
                 raise
             except Exception as error:
                 await pieces.aclose()
                 await send([reply.failure(self._explained(error, request))])
             else:
                 await send(reply.last_chunks(), reply.ending)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             _hang_up(request)
         return response
 

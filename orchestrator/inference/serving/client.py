@@ -69,7 +69,7 @@ class EntryConnection:
         self._writer.write(access.secret)
         self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._ping())]
 
-    async def ask(self, word: Word, *values: object) -> AsyncGenerator[Message, None]:
+    async def ask(self, word: Word, *values: object) -> AsyncGenerator[Message]:
         """Yield (word, values...) of each reply, until the caller closes it. Raises EntryLostError."""
         key = next(self._keys)
         queue = self._queues[key] = asyncio.Queue()
@@ -147,7 +147,7 @@ class MeshModel:
         self._connecting = asyncio.Lock()
         self._closed = False
 
-    async def generate(self, request: Request) -> AsyncGenerator[Update, None]:
+    async def generate(self, request: Request) -> AsyncGenerator[Update]:
         """See `ServedModel`."""
         fields = [getattr(request, one.name) for one in dataclasses.fields(request)]
         answered: list[int] = []

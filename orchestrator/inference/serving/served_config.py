@@ -129,7 +129,7 @@ def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dic
         seq_len = saved["train"]["seq_len"]
         boundaries = model_boundaries(model, TypeAdapter(CodecConfig).validate_python(codec), layout)
         data = {key: value for key, value in saved["data"].items() if key in TOKENIZER}
-    except (ValidationError, ValueError, KeyError):
+    except ValidationError, ValueError, KeyError:
         raise IncompatibleError(
             f"checkpoint {manifest.id.folder} has no settings of a model that this version of Tessera knows."
         ) from None

@@ -70,7 +70,7 @@ class PublicLine:
             for door in line.doors:
                 split_address(door)
             is_whole = 0 < len(line.doors) <= MAX_DOORS and is_signed(line.owner, line._text, line.signature)
-        except (ValueError, TypeError, AttributeError, OverflowError, msgpack.UnpackException):
+        except ValueError, TypeError, AttributeError, OverflowError, msgpack.UnpackException:
             is_whole = False
         if not is_whole:
             raise ConfigError("This line is damaged. Copy it again, from its first to its last character.")

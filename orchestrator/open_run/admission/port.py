@@ -70,7 +70,7 @@ class DoorPort(ListenerThread):
             if (displaced := self._places.add(writer, source)) is not None:
                 displaced.transport.abort()
             await self._answer(reader, writer, source)
-        except (OSError, EOFError):  # a TimeoutError is an OSError
+        except OSError, EOFError:  # a TimeoutError is an OSError
             self._refuse("a connection was too slow, or broke")
         except ValueError:
             self._refuse("a request was malformed")

@@ -165,7 +165,7 @@ def is_listening(addresses: Iterable[str]) -> bool:
     for address in addresses:
         try:
             connection = socket.create_connection(split_address(address), TIMEOUT_S)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         with connection, contextlib.suppress(OSError):  # a door hangs up on an empty request
             connection.shutdown(socket.SHUT_WR)

@@ -83,7 +83,7 @@ class CreditWatch:
                 return
             self._count = self._count or _LedgerCount(self._report, self._run)
             self.leaderboard = Leaderboard.of(self._count.rows())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             log.debug("The contributors' credit cannot be read", exc_info=True)
             self._count = None
 

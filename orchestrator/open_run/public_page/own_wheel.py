@@ -117,7 +117,7 @@ def _run_configs(*, is_clone: bool) -> list[Path]:
         try:
             listed = subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout
             edited = [Path(line).name for line in listed.splitlines()]
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             edited = [path.name for path in configs]
         configs = [path for path in configs if path.name not in edited]
     return [path for path in configs if path.is_file() and not _has_credentials(path)]

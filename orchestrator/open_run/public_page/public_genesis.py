@@ -55,7 +55,7 @@ def read_genesis(data: bytes, name: str) -> Genesis:
     try:
         line = dict(json.loads(data))
         real_hash, signature = map(str, line.get("withheld", ("", "")))
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise LedgerError(f"{name} is damaged.") from None
     if line.get("format") != FORMAT:
         raise LedgerError(f"{name} has a format that this Tessera does not read. Install the run's release.")

@@ -358,7 +358,7 @@ class LayoutForecasts:
             self._update_s(layout.layers, layout.groups, layout.microbatch_size, layout.max_in_flight),
             DECISION_BYTES + MEMBER_BYTES * len(replicas),
             costs.round_steps,
-            list(map(self._least_averaging_s, stages_of(layout.layers), map(len, layout.groups))),
+            list(map(self._least_averaging_s, stages_of(layout.layers), map(len, layout.groups), strict=False)),
             averaging_connections=() if self._has_own_lines else list(map(_handled, averaging_lines)),
         )
 
@@ -488,7 +488,7 @@ class LayoutForecasts:
             numbers,
             in_flight or schedule_of(train).in_flight(len(stages)),
             self.costs.round_steps,
-            list(map(self._least_averaging_s, stages, map(len, groups))),
+            list(map(self._least_averaging_s, stages, map(len, groups), strict=False)),
             self._compute_s(layers, groups, numbers, in_flight) if self.passes.has_cards else None,
             self._connections(groups),
         )

@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import yaml
 from annotated_types import Interval, Unit
@@ -37,7 +37,6 @@ from orchestrator.planning.steps.connections import HomeConnection
 MAX_PARTICIPANTS = 10_000
 MAX_SITES = 100
 HOUR_S = 3600.0
-T = TypeVar("T")
 FASTEST_CPU: Final = 2e12
 """FLOP/s in training. A machine that is given only by a speed of at least this is a card."""
 _LARGEST: Final = {
@@ -289,7 +288,7 @@ def _entries(
         yield _at_line(path, node.value[number] if isinstance(node, yaml.SequenceNode) else node, entry, check)
 
 
-def _at_line(path: str, node: yaml.Node, value: Any, check: Callable[[Any], T]) -> T:
+def _at_line[T](path: str, node: yaml.Node, value: Any, check: Callable[[Any], T]) -> T:
     """Return the checked value of a node. Raises ConfigError with the line of a mistake."""
     lines = {"": node.start_mark.line + 1}
     if isinstance(node, yaml.MappingNode):
@@ -364,7 +363,7 @@ def _checked_lab_machine(entry: Any) -> ParticipantEntry:
     return replace(checked, name=checked.name or f"lab-{checked.gpu or 'machine'}")
 
 
-def _validated(entry: dict[Any, Any], kind: type[T], adapter: TypeAdapter[T]) -> T:
+def _validated[T](entry: dict[Any, Any], kind: type[T], adapter: TypeAdapter[T]) -> T:
     """Return settings as their dataclass. Raises _EntryError."""
     known = fields_of(kind)
     for key, value in entry.items():

@@ -6,12 +6,9 @@ The constants are fitted to the real protocol in virtual time (`scripts/bench op
 from __future__ import annotations
 
 import math
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
-
-Seconds = TypeVar("Seconds", float, npt.NDArray[np.float64])
 
 FAULTS_PER_S = 1 / 86_400
 """How often a contributor that stays loses the work of a round: it sleeps, restarts or computes a NaN."""
@@ -28,7 +25,7 @@ def loss_rate(stay_s: float) -> float:
     return math.log(2) / stay_s + FAULTS_PER_S
 
 
-def goodput(round_s: Seconds, rate: float) -> Seconds:
+def goodput[Seconds: (float, npt.NDArray[np.float64])](round_s: Seconds, rate: float) -> Seconds:
     """Return the counted tokens per second, over those of a run in which nobody is lost.
 
     Args:

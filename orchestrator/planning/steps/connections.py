@@ -6,11 +6,8 @@ import math
 from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from actors.transport.emulation.shaping import OVERHEAD
-
-Content = TypeVar("Content")
 
 
 @dataclass(frozen=True)
@@ -34,7 +31,7 @@ class HomeConnection:
 
 
 @dataclass(slots=True)
-class TransferredMessage(Generic[Content]):
+class TransferredMessage[Content]:
     """A message on its way."""
 
     to: int
@@ -47,7 +44,7 @@ class TransferredMessage(Generic[Content]):
     """When its first byte left."""
 
 
-class SharedUplink(Generic[Content]):
+class SharedUplink[Content]:
     """Links to different receivers share the rate equally, as connections do. The messages of a link wait in line."""
 
     def __init__(self, rate: float) -> None:

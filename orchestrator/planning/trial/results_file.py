@@ -32,7 +32,7 @@ def read_results(place: str) -> Results:
             return results
     except OSError as error:
         raise ConfigError(f"--trial: {path} cannot be read: {error.strerror}.") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     raise ConfigError(f"--trial: {path} is not the {NAME} of a finished `tessera trial` (format {FORMAT}).")
 

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import TypeAdapter
 from rich.console import Console
@@ -37,8 +36,6 @@ from orchestrator.run.preparation.start_notes import method_notes, settings_that
 from orchestrator.telemetry.format.text import count, size
 from sharding.engine.device_choice import choose_device
 from sharding.zero.heap import keep_heap
-
-Stored = TypeVar("Stored")
 
 
 @dataclass(frozen=True)
@@ -206,9 +203,9 @@ def _file_for(work: Path, name: str, *inputs: object) -> Path:
     return work / f"{name}-{digest(repr((VERSION, inputs)))[:12]}.json"
 
 
-def _read(path: Path, kind: type[Stored]) -> Stored | None:
+def _read[Stored](path: Path, kind: type[Stored]) -> Stored | None:
     """Return None if the file is missing or damaged, so that its work is done again."""
     try:
         return TypeAdapter(kind).validate_json(path.read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None

@@ -35,7 +35,7 @@ class SeparateOptimizers:
             {name: nn.Parameter(stack.detach()[replica]) for name, stack in stacks.items()} for replica in range(count)
         ]
         self._optimizers = [build_whole_optimizer(own, config, is_inner=True) for own in self._parameters]
-        self._states = list(map(WholeState, self._optimizers, self._parameters))
+        self._states = list(map(WholeState, self._optimizers, self._parameters, strict=False))
 
     def step(self, lr: float) -> None:
         """Update with the stacks' gradients, and drop those."""

@@ -161,7 +161,7 @@ def _is_intact(state_file: Path) -> bool:
     try:
         with zipfile.ZipFile(state_file) as archive:
             return archive.testzip() is None
-    except (OSError, EOFError, ValueError, RuntimeError, zipfile.BadZipFile, zlib.error):
+    except OSError, EOFError, ValueError, RuntimeError, zipfile.BadZipFile, zlib.error:
         return False
 
 

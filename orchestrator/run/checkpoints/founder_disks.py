@@ -52,7 +52,7 @@ def stored_steps(config: RunConfig, claim: RunClaim) -> StoredSteps:
             has_saved = any(stage == member.stage and commit >= vote.decision.step for stage, commit in stored)
             if not (has_saved and (folder / AWAY).exists()):
                 has_gone_away = False
-    except (AcceptorFileError, OSError, ValueError):  # the launch says what is wrong with these files
+    except AcceptorFileError, OSError, ValueError:  # the launch says what is wrong with these files
         return StoredSteps()
     if not decisions or any(decision.finished for decision in decisions):
         return StoredSteps()

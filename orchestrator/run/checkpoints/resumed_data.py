@@ -63,7 +63,7 @@ def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
     try:
         manifest, _ = chosen_checkpoint(config, frozenset())
         updates = saved_run(manifest).codec_steps.updates_before(manifest.id.commit)
-    except (ValueError, KeyError):  # the store may be new; otherwise, choosing the checkpoint says what is wrong
+    except ValueError, KeyError:  # the store may be new; otherwise, choosing the checkpoint says what is wrong
         return Progress()
     skipped = config.checkpoint.skip_steps * samples_per_step(vars(config.train))
     ends = (0, *config.train.lengthened_at, next_sample(manifest, _with_fingerprint(config, fingerprint)) + skipped)

@@ -6,7 +6,7 @@ import dataclasses
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeAlias, get_args
+from typing import Any, get_args
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.memory_fit import FreeMemory, participant_memory, shortage
@@ -16,7 +16,7 @@ from sharding.local_config import LocalConfig
 from sharding.plan.partition import partition, stage_parameters
 
 GIB = 1 << 30
-Group: TypeAlias = Sequence[ParticipantSpec]
+type Group = Sequence[ParticipantSpec]
 """The participants on one machine."""
 
 

@@ -77,7 +77,7 @@ def ray_workers(address: str, source: str) -> Iterator[RayWorkers]:
         ray.shutdown()
 
 
-def _tokenize(task: Callable[[T], R], item: T) -> R:
+def _tokenize[T, R](task: Callable[[T], R], item: T) -> R:
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # a task has reserved one CPU
     return task(item)
 

@@ -184,7 +184,7 @@ def check_line(greeter: Greeter | None, address: str) -> Iterator[Finding]:
     except LineRefusedError as error:
         text = f"the participant allows no measurement: {error}"
         yield Finding(about, Level.WARNING, text, "Try again later, or measure against another participant")
-    except (OSError, WireError):
+    except OSError, WireError:
         remedy = (
             "Name the own port of a participant of this run that has Tessera 0.11 or later, or a relay that has 0.12"
         )

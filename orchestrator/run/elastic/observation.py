@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from actors.interface.status import MeshStatus
 from actors.run_events.base import RunEvent
@@ -117,4 +116,4 @@ class Fail:
     why: str
 
 
-Action: TypeAlias = Start | Dismiss | Kill | Forget | RemoveVoters | StopForRestart | Restart | Fail | RunEvent
+type Action = Start | Dismiss | Kill | Forget | RemoveVoters | StopForRestart | Restart | Fail | RunEvent

@@ -7,10 +7,8 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import ParamSpec
 
 log = logging.getLogger("tessera.hosting")
-Given = ParamSpec("Given")
 JOIN_S = 6.0
 """A thread that has not ended after this time waits for an address that does not answer."""
 
@@ -34,7 +32,7 @@ class Clock:
 CLOCK = Clock()
 
 
-def logging_failures(work: Callable[Given, object], name: str) -> Callable[Given, None]:
+def logging_failures[**Given](work: Callable[Given, object], name: str) -> Callable[Given, None]:
     """Return `work` with its OSError and ValueError logged, each once. A later call may succeed."""
     problem = ""
 

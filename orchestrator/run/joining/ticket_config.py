@@ -283,6 +283,6 @@ def install_needed(settings: Mapping[str, Any]) -> None:
             subprocess.run([*command, *needed], check=True, timeout=INSTALL_TIMEOUT_S)
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         raise ConfigError(f"This run needs {' and '.join(needed)}, and the installation has failed.") from None
     importlib.invalidate_caches()

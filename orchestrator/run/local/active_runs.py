@@ -59,7 +59,7 @@ class ActiveRun:
             run = cls(**json.loads(path.read_bytes()))
             split_address(run.address)
             valid = bool(run.run_id) and (run.run_id + run.token).isprintable() and isinstance(run.settings, dict)
-        except (OSError, ValueError, TypeError, AttributeError, RecursionError):
+        except OSError, ValueError, TypeError, AttributeError, RecursionError:
             return None
         return run if valid else None
 
@@ -144,7 +144,7 @@ def _active_runs() -> list[ActiveRun]:
             if is_loopback(split_address(run.address)[0]) and not run.is_private_elsewhere:
                 with contextlib.suppress(OSError):
                     path.unlink()
-        except (OSError, UnicodeError):  # the network may be back later
+        except OSError, UnicodeError:  # the network may be back later
             continue
         else:
             runs.append(run)

@@ -73,7 +73,7 @@ def _wait(files: list[Any], forks: Iterable[int]) -> list[Any]:
             for pid in forks:
                 files.append(os.pidfd_open(pid))
                 stack.callback(os.close, files[-1])
-        except (AttributeError, OSError):  # it needs Linux 5.3
+        except AttributeError, OSError:  # it needs Linux 5.3
             timeout_s = POLL_S
         return select.select(files, [], [], timeout_s)[0]
 
@@ -90,7 +90,7 @@ def _fork(listener: socket.socket, waiting: dict[int, socket.socket]) -> Request
             with client.makefile("rb") as lines:
                 request: Request = json.loads(lines.readline())
             pid = os.fork()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             client.close()
             return None
         if pid:

@@ -29,7 +29,7 @@ def submission_id() -> str:
     """Return the submission id of this Ray job; empty if this process belongs to no job."""
     try:
         return str(json.loads(os.environ[DESCRIPTION])["metadata"]["job_submission_id"])
-    except (KeyError, ValueError, TypeError):
+    except KeyError, ValueError, TypeError:
         return ""
 
 

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import ray
 from ray.util import list_named_actors
@@ -14,7 +14,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.interface.spec import NAMESPACE
 
-Key = TypeVar("Key")
 ANSWER_S = 60.0
 """The time that a node has for a listing, or for one file of about 16 MB. A task first has to start its process."""
 FAILURES = (ray.exceptions.RayError, OSError)
@@ -84,7 +83,7 @@ def participant_actors(run_id: str) -> list[str]:
     return sorted(name for name in names if name.startswith(f"tessera/{run_id}/") and name.count("/") == 3)
 
 
-def results(calls: Mapping[Key, Future[Any]], timeout_s: float = ANSWER_S) -> dict[Key, Any]:
+def results[Key](calls: Mapping[Key, Future[Any]], timeout_s: float = ANSWER_S) -> dict[Key, Any]:
     """Return the results of the calls that succeed in time."""
     wait(calls.values(), timeout_s)
     found = {}

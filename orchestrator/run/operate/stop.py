@@ -190,7 +190,7 @@ def _has_left(actor: Any) -> bool:
 
     try:
         return str(ray.get(actor.status.remote(), timeout=10.0).phase) == "left"
-    except (ray.exceptions.RayActorError, ray.exceptions.ActorUnschedulableError):
+    except ray.exceptions.RayActorError, ray.exceptions.ActorUnschedulableError:
         return True
     except ray.exceptions.GetTimeoutError:
         return False

@@ -81,7 +81,7 @@ def check_not_finished(config: RunConfig, folder: Path) -> None:
         return
     try:
         outcome = json.loads((folder / "report.json").read_text())["totals"]["outcome"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return
     if outcome == "finished":
         raise AlreadyFinishedError(

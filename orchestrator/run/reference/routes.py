@@ -110,7 +110,7 @@ def recorded_routes(place: str, config: RunConfig, steering: Steering | None = N
         lines = {step: _routed(newest[step], config.layout.stages, size) for step, size in sizes.items()}
     except OSError as error:
         raise ConfigError(f"--routes: {journal} cannot be read: {error.strerror}.") from None
-    except (LookupError, TypeError, ValueError, AttributeError):
+    except LookupError, TypeError, ValueError, AttributeError:
         raise ConfigError(
             f"--routes: {journal} is not of a run with layout.stages={config.layout.stages} and "
             f"train.num_microbatches={config.train.num_microbatches}. Give the settings of that run."

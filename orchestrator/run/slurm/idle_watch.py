@@ -163,7 +163,7 @@ def _queued_s(fields: Mapping[str, str]) -> float:
     try:
         start = datetime.fromisoformat(fields["StartTime"])
         return start.timestamp() - datetime.fromisoformat(fields["EligibleTime"]).timestamp()
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return 0.0
 
 

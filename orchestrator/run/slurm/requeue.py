@@ -38,7 +38,7 @@ def _is_cancelled_in_grace_time(fields: Mapping[str, str]) -> bool:
         return False
     try:
         lasted = datetime.fromisoformat(fields["EndTime"]) - datetime.fromisoformat(fields["PreemptTime"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False
     return lasted.total_seconds() > SAME_MOMENT_S
 

@@ -6,10 +6,6 @@ import math
 import re
 import time as clock
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
-
 
 BARS = "▁▂▃▄▅▆▇█"
 """Levels of a sparkline, lowest first."""
@@ -108,7 +104,7 @@ def sparkline(values: Sequence[float], width: int) -> str:
     return "".join(BARS[round((v - low) / span * top) if span > 0 else top // 2] for v in cells)
 
 
-def split(values: Sequence[T], parts: int) -> list[Sequence[T]]:
+def split[T](values: Sequence[T], parts: int) -> list[Sequence[T]]:
     """Consecutive runs of nearly equal length: at most `parts`, none empty."""
     parts = min(parts, len(values))
     return [values[i * len(values) // parts : (i + 1) * len(values) // parts] for i in range(parts)]

@@ -323,7 +323,7 @@ class IncidentLog:
         self._notices.take(at, item)
         try:
             event = FOLLOWED[item.name](**item.data)
-        except (LookupError, TypeError):  # not followed, or written by another version
+        except LookupError, TypeError:  # not followed, or written by another version
             return
         for part in (self._arrivals, self._outages, self._pauses):
             part.take(at, item.participant, event)

@@ -59,7 +59,7 @@ class Genesis:
         """Whether the owner has signed `body`."""
         try:
             owner_key(self.authority).verify(bytes.fromhex(signature), body)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return False
         return True
 

@@ -71,12 +71,12 @@ def parse_serving(data: bytes, path: Path) -> ServingRecords:
         records = ServingRecords(path, RunIdentity(*(_typed(head[one.name], str) for one in fields(RunIdentity))))
     except LedgerError:
         raise
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         raise LedgerError(f"The first line of {path} does not say of which run its records are.") from None
     for number, text in lines[1:]:
         try:
             records.tallies[number] = _tally(json.loads(text))
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             records.damaged.append(number)
     return records
 

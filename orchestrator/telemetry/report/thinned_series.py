@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 MAX_POINTS = 1000
 """A series with more points is thinned."""
@@ -19,7 +19,7 @@ Key = tuple[int, int]
 Measure = Callable[[T], float | None]
 
 
-class ThinnedSeries(Generic[T]):
+class ThinnedSeries[T]:
     """Cuts the steps into intervals of `every` steps, and keeps the first point and the peaks of each.
 
     `every` is a power of two, so when it doubles, two intervals merge and the peaks of both are at hand. The selection

@@ -365,7 +365,7 @@ def _line_values(line: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the figures of a journal's line; None for one of another version."""
     try:
         return values(record_from(line))
-    except (LookupError, TypeError, ValueError, AttributeError):
+    except LookupError, TypeError, ValueError, AttributeError:
         return None
 
 
@@ -426,7 +426,7 @@ def _read_curves(path: Path) -> Curves | None:
     """Return what is remembered; None if there is nothing, or it is damaged."""
     try:
         id_ = path.read_text()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     with contextlib.suppress(OSError, ValueError):  # earlier releases have stored only the id
         curves = _CURVES_FILE.validate_json(path.with_suffix(".json").read_bytes())

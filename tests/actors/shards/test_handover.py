@@ -56,7 +56,7 @@ def activation(memory, rows, seed=0):
 
 def assert_equal(found, expected):
     assert [(one.dtype, one.shape) for one in found] == [(one.dtype, one.shape) for one in expected]
-    assert all(map(np.array_equal, found, expected))
+    assert all(map(np.array_equal, found, expected, strict=True))
 
 
 @contextlib.asynccontextmanager

@@ -72,7 +72,7 @@ async def speak(identity: Identity, address: str, data: bytes) -> None:
     try:
         writer.write(data)
         await asyncio.wait_for(reader.read(), TIMEOUT_S)
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         pass
     await shut(writer)
 

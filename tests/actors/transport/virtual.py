@@ -16,11 +16,9 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from actors.transport.streams.stream import THREAD_NAME
-
-Result = TypeVar("Result")
 
 SHARE = 0.02
 """Before a jump, sockets are polled for this share of it, because written bytes may be on their way."""
@@ -108,7 +106,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._jumping.threads -= 1
 
 
-def virtually(main: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+def virtually[Result](main: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
     """Run a test in virtual time."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(main())

@@ -51,7 +51,7 @@ def test_adamw_rounds_each_operation_of_its_formula_once(threads: int, monkeypat
     mean, square = m * beta1 + clipped * (1 - beta1), v * beta2 + clipped * clipped * (1 - beta2)
     expected = p * kept - mean / (square.double().sqrt().float() * scale + eps) * rate
     reproducible.update_elements(reproducible.AdamW(), factors, p, g, [m, v], 0.7, threads)
-    assert all(map(torch.equal, (p, m, v, g * 0.7), (expected, mean, square, clipped)))
+    assert all(map(torch.equal, (p, m, v, g * 0.7), (expected, mean, square, clipped), strict=True))
 
 
 @pytest.mark.slow

@@ -80,7 +80,9 @@ def check_glitches(codec: CodecConfig, place: Place = ONE, **local) -> None:
     if is_flaky:
         middle._engine._accumulator._sum[:] = np.inf
     middle.execute(effects.InnerStep(step))
-    assert all(map(np.array_equal, compute(middle, JobKind.FORWARD, x, 1, tests=False), y)), "the weights are unchanged"
+    assert all(map(np.array_equal, compute(middle, JobKind.FORWARD, x, 1, tests=False), y, strict=True)), (
+        "the weights are unchanged"
+    )
     compute(middle, JobKind.FORWARD, x, 2)
     assert middle.not_finite is NotFinite.RESULT
     assert not export().is_finite

@@ -33,7 +33,7 @@ def _hand_over(address: str, arguments: list[str]) -> None:
         try:
             with open(f"{address}-{os.getpid()}") as fork:
                 os.kill(int(fork.read()), number)
-        except (FileNotFoundError, ValueError):  # it has not begun yet
+        except FileNotFoundError, ValueError:  # it has not begun yet
             os._exit(128 + number)
         except ProcessLookupError:
             pass

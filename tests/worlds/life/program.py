@@ -66,7 +66,7 @@ class Program(threading.Thread):
         try:
             self._wait_for_turn()
             self._work()
-        except (ProcessKilledError, KeyboardInterrupt):
+        except ProcessKilledError, KeyboardInterrupt:
             pass
         except BaseException as error:  # the world judges it
             self.error = error

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -32,7 +32,6 @@ from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.timers import AdaptiveTimeouts
 from tests.actors.steps.support.signatures import PeerSignatures, as_sent, proofs_of
 
-M = TypeVar("M")
 CONFIG = "same"
 
 
@@ -195,12 +194,12 @@ def vouch_for(waiting: AdmissionQueue, peer: str, commit: int = 3, generation: i
     waiting.receive("a", StateAttestation(6, 0, peer, generation, commit))
 
 
-def sent(done: Iterable[effects.Effect], kind: type[M]) -> list[tuple[str, M]]:
+def sent[M](done: Iterable[effects.Effect], kind: type[M]) -> list[tuple[str, M]]:
     """(To whom, message) of one kind."""
     return [(one.to, one.message) for one in done if isinstance(one, effects.Send) and isinstance(one.message, kind)]
 
 
-def reported(done: Iterable[effects.Effect], kind: type[M]) -> list[M]:
+def reported[M](done: Iterable[effects.Effect], kind: type[M]) -> list[M]:
     """Typed events of one class that are reported to the user."""
     return [one.event for one in done if isinstance(one, effects.Notify) and isinstance(one.event, kind)]
 

@@ -170,7 +170,7 @@ def caught(patch: pytest.MonkeyPatch, seeds: int) -> bool:
             world, faults = step_seeds.build(seed)
             world.disks.durable, world.setup = True, dataclasses.replace(world.setup, snapshot_interval=2)
             step_seeds.play(world, faults, step_seeds.FAULTS_S)
-        except (Violation, AssertionError):
+        except Violation, AssertionError:
             return True
     return False
 

@@ -107,7 +107,7 @@ def test_messages_of_all_sizes_arrive_whole_and_in_order_in_both_directions(tmp_
         floats = np.arange(PIECE_BYTES // 2, dtype=np.float32).reshape(2, -1)
         await a.transport.send(b.peer.peer_id, Pair(0), [odd, floats], deadline=soon())
         await b.events.message_count(len(sizes) + 1)
-        assert all(map(np.array_equal, b.events.messages[-1][2], (odd, floats)))
+        assert all(map(np.array_equal, b.events.messages[-1][2], (odd, floats), strict=True))
         await close(a, b)
         await until(lambda: not stream_threads())
 

@@ -60,7 +60,7 @@ def trained(root, run_id, *timelines, resumed=None, first=0, settings=(), convic
     ]
     if resumed:
         names = ("resume", "resume_timeline", "resume_commit")
-        settings += map("checkpoint.{}={}".format, names, ("s3://bucket/store", *resumed[1:]))
+        settings += map("checkpoint.{}={}".format, names, ("s3://bucket/store", *resumed[1:]), strict=False)
     run = SignedRun(root / "keys" / f"{run_id}{first}", plan=plan, run_id=run_id, settings=settings)
     run.report = shutil.copytree(run.write(), root / "outputs" / run_id, dirs_exist_ok=True)
     if resumed and resumed[0]:

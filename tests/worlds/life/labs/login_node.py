@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from tests.worlds.life.machine import Machine
 from tests.worlds.life.world import LifeWorld
 
-Result = TypeVar("Result")
 
-
-def on_login_node(world: LifeWorld, machine: Machine, command: Callable[[], Result]) -> Result:
+def on_login_node[Result](world: LifeWorld, machine: Machine, command: Callable[[], Result]) -> Result:
     """Return what a command returns, or raise its error. It must not wait, so no time passes."""
     world.kernel.run(world.now)  # a signal that is due now is for the lab's job, and would end this command too
     results: list[Result] = []
