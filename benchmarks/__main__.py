@@ -80,6 +80,7 @@ from benchmarks.state import command as state
 from benchmarks.wan import command as wan
 from benchmarks.weeks import command as weeks
 from orchestrator.run.local.local_cluster import worker_python_path
+from sharding.pretrained.hub_client import limit_timeouts
 
 BENCHMARKS = {
     "pipeline": pipeline,
@@ -125,6 +126,7 @@ BENCHMARKS = {
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a benchmark, print a table and write the figures."""
+    limit_timeouts()  # the peers of some benchmarks download models by themselves
     parser = argparse.ArgumentParser(prog="scripts/bench", description="Run a benchmark and print its figures.")
     names = parser.add_subparsers(dest="name", required=True)
     commands = {name: names.add_parser(name) for name in BENCHMARKS}

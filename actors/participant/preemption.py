@@ -14,6 +14,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from urllib.error import HTTPError
 
 from actors.interface.node_loss import SHORTEST_NOTICE_S
 
@@ -101,6 +102,8 @@ class PreemptionNotice:
             own = self._ask(cloud.name, headers).strip() if cloud.name else ""
             return cloud.says(self._ask(cloud.path, headers), own)
         except (OSError, http.client.HTTPException, ValueError, AttributeError, TypeError) as error:
+            if isinstance(error, HTTPError):  # it holds the open answer
+                error.close()
             log.debug("no notice: %s", error)
             return False
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from sharding.pretrained.hub_client import client_fault, proxy_fault, proxy_variables
+from sharding.pretrained.hub_client import client_fault, limit_timeouts, proxy_fault, proxy_variables
 from sharding.pretrained.retries import RATE_LIMITED, refusing_server, response_of, retried
 
 CONFIG = "config.json"
@@ -77,6 +77,7 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
         raise PretrainedError(f"{source} is neither a folder of this machine nor a name such as owner/model.")
     from huggingface_hub import _CACHED_NO_EXIST, constants, errors, hf_hub_download, try_to_load_from_cache
 
+    limit_timeouts()
     with explained(source, revision):
         known_missing = try_to_load_from_cache(source, name, revision=revision or None) is _CACHED_NO_EXIST
         place = repository_folder(source) / revision / name

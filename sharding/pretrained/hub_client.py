@@ -1,4 +1,4 @@
-"""Says why the Hub's HTTP client cannot work with this machine's variables. No text has a password."""
+"""Fits the Hub's HTTP client to this machine's variables, or says why it cannot work. No text has a password."""
 
 from __future__ import annotations
 
@@ -8,6 +8,15 @@ from urllib.parse import urlsplit
 
 _PROXY_VARIABLES = ("https_proxy", "http_proxy", "all_proxy")
 _SOCKS = ("socks5", "socks5h")
+_LONGEST_TIMEOUT_S = 24 * 3600
+
+
+def limit_timeouts() -> None:
+    """Call this before a request. People set the Hub's timeouts to years, and its client fails above 24 days."""
+    from huggingface_hub import constants
+
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, _LONGEST_TIMEOUT_S)
+    constants.HF_HUB_DOWNLOAD_TIMEOUT = min(constants.HF_HUB_DOWNLOAD_TIMEOUT, _LONGEST_TIMEOUT_S)
 
 
 def client_fault() -> str:

@@ -22,6 +22,7 @@ from blake3 import blake3
 from filelock import FileLock
 
 from sharding.pretrained.hub import MAX_JSON_BYTES, PretrainedError, repository_folder
+from sharding.pretrained.hub_client import limit_timeouts
 from sharding.pretrained.retries import is_broken_connection, retried
 
 Span = tuple[int, int]
@@ -86,12 +87,13 @@ class HubFile:
     @property
     def stated(self) -> Stated:
         """The size and hash of the file. The Hub is asked only if nothing was downloaded yet."""
-        from huggingface_hub import get_hf_file_metadata
+        from huggingface_hub import constants, get_hf_file_metadata
 
         if self._stated is None:
             self._stated = self._noted()
         if self._stated is None:
-            found = retried(partial(get_hf_file_metadata, self._url))
+            limit_timeouts()
+            found = retried(partial(get_hf_file_metadata, self._url, timeout=constants.HF_HUB_ETAG_TIMEOUT))
             if found.size is None:
                 raise PretrainedError(f"The Hub does not state the size of {self._title}.")
             self._stated = Stated(found.size, re.sub(r"[^0-9a-zA-Z]", "", found.etag or ""))
@@ -180,6 +182,7 @@ class HubFile:
     def _request(self, start: int, stop: int, advance: Advance) -> None:
         from huggingface_hub import constants, utils
 
+        limit_timeouts()
         size = self.stated.size
         asked = f"{start}-{stop - 1}"
         headers = utils.build_hf_headers() | {"Range": f"bytes={asked}", "Accept-Encoding": "identity"}

@@ -17,7 +17,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Coroutine, Hashable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Address, ip_address, ip_network
 from typing import Any
 
 from actors.transport.connections.address import join_address
@@ -59,7 +59,7 @@ _RETRY_S = 0.1
 def source_of(host: str) -> str:
     """Return what counts as one source: an IPv4 address, or the /64 network of an IPv6 address."""
     address = ip_address(host.partition("%")[0])
-    if address.version == 4:
+    if isinstance(address, IPv4Address):
         return str(address)
     return str(address.ipv4_mapped or ip_network((address, 64), strict=False))
 

@@ -115,22 +115,20 @@ class _Watch:
 
     def result(self) -> dict[str, Any]:
         """Wait for the end, or for a deadline."""
-        process = os.pidfd_open(self._pid)
-        try:
-            while True:
-                left = self._left()
-                if left <= 0 or weight(self._pid) > MEMORY:
-                    return self._answer("timeout", None)
-                ready, _, _ = select.select([self._reading, process, sys.stdin], [], [], min(left, LOOK_S))
-                if sys.stdin in ready:
-                    raise InputClosedError
-                if self._reading in ready and self._read():
-                    continue
-                if process in ready:
-                    _, status = os.waitpid(self._pid, 0)
-                    return self._answer("ended", os.waitstatus_to_exitcode(status))
-        finally:
-            os.close(process)
+        while True:
+            left = self._left()
+            if left <= 0 or weight(self._pid) > MEMORY:
+                return self._answer("timeout", None)
+            ready, _, _ = select.select([self._reading, sys.stdin], [], [], min(left, LOOK_S))
+            if sys.stdin in ready:
+                raise InputClosedError
+            if self._reading in ready and self._read():
+                continue
+            ended, status = os.waitpid(self._pid, os.WNOHANG)
+            if ended:
+                return self._answer("ended", os.waitstatus_to_exitcode(status))
+            if self._reading in ready:  # the pipe is closed, and so always ready, a moment before the process ends
+                time.sleep(0.01)
 
     def _read(self) -> bool:
         data = os.read(self._reading, 1 << 20)

@@ -20,6 +20,7 @@ from checkpoint.storage.urls import local_path, open_place
 from orchestrator.data.corpus.selection import Selection
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats.ranged_file import RangedFile, fetch_range
+from sharding.pretrained.hub_client import limit_timeouts
 from sharding.pretrained.retries import retried
 
 _CONTENT_MARKS = ("ETag", "etag", "md5Hash", "content_md5", "blob_id", "xet_hash")
@@ -96,6 +97,7 @@ class Listing:
             # Without its size, the file would be looked up in a new listing of its folder.
             options = {"block_size": HUB_BLOCK, "size": self.remote[path].size}
             if self.revision:
+                limit_timeouts()
                 place = files.resolve_path(path)
                 path = f"{place.unresolve().removesuffix('/' + place.path_in_repo).partition('@')[0]}@{self.revision}"
                 path += f"/{place.path_in_repo}"
@@ -257,6 +259,7 @@ def _list_hub(files: Any, path: str, selection: Selection | None) -> Listing:
     """Paths keep the name of their branch, so that a commit which changes no data file leaves caches valid."""
     from huggingface_hub import HfApi, hf_hub_url
 
+    limit_timeouts()
     place = files.resolve_path(path)
     if not hasattr(place, "repo_id"):  # a bucket has no commits
         return _list_remote(files, path, selection)

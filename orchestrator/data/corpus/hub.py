@@ -15,7 +15,7 @@ from orchestrator.data.notes import Notes
 from orchestrator.data.rows.conversations import Document
 from orchestrator.data.rows.rows import documents_in
 from orchestrator.data.rows.tool_calls import without_filled_keys
-from sharding.pretrained.hub_client import client_fault
+from sharding.pretrained.hub_client import client_fault, limit_timeouts
 
 
 @dataclass(frozen=True)
@@ -56,6 +56,7 @@ class HubDataset:
             library = importlib.import_module("datasets")
         except ImportError as error:
             raise DataError(f"{self._source} needs the package `datasets`: pip install datasets.") from error
+        limit_timeouts()
         try:
             return library.load_dataset(self.name, self.configuration, split="train")
         except Exception as error:  # the library, its network client and its readers each raise their own

@@ -10,6 +10,8 @@ import io
 from collections.abc import Callable, Iterable
 from typing import BinaryIO
 
+from sharding.pretrained.hub_client import limit_timeouts
+
 FIRST_BYTES = 2**22
 """The first request for a whole file is small, since a preview reads no more."""
 PROBE_BYTES = 2**16
@@ -127,6 +129,7 @@ def fetch_range(url: str, token: str | bool | None, start: int, end: int) -> byt
     from huggingface_hub import constants
     from huggingface_hub.utils import build_hf_headers, hf_raise_for_status, http_backoff
 
+    limit_timeouts()
     response = http_backoff(
         "GET",
         url,

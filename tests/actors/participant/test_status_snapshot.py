@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import dataclass, field, replace
-from types import MappingProxyType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -81,7 +81,7 @@ class Context:
     )
     setup = SimpleNamespace(members_return=False, steering=None)
     peers = SimpleNamespace(reachable=())
-    disputes = MappingProxyType({})
+    checks = SimpleNamespace(disputes={})
     name = str
 
     def lost_votes(self) -> dict[str, str]:

@@ -60,7 +60,7 @@ def test_a_later_command_waits_for_the_snapshot_of_a_large_stage(tmp_path, comma
     assert (clock.now >= ends_at) == is_awaited
 
 
-@pytest.mark.parametrize(("named", "waited"), [([700.0, 3000.0], 3000), ([None], 600)])
+@pytest.mark.parametrize(("named", "waited"), [([700.0, 3000.0], 3000), ([5.0], 600)])
 def test_a_cluster_without_a_driver_waits_as_long_as_its_participants_say(monkeypatch, named, waited):
     clock = VirtualClock()
     actors = {str(one): SimpleNamespace(shut_down=mock.Mock(**{"remote.return_value": one})) for one in named}

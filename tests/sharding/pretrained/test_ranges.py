@@ -86,6 +86,12 @@ def test_a_completed_file_serves_other_programs_too(model, server, saved):
         assert file.read() == server.files[SINGLE] and server.sent_bytes == file.tell()
 
 
+def test_timeouts_of_years_do_not_break_a_download(model, server, saved, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 2_000_000_000)
+    monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 2_000_000_000)
+    assert content(fetch(model, whole_stage(model))) == content([saved / SINGLE])
+
+
 def test_a_server_without_ranges_sends_the_file_once(model, server, saved):
     server.knows_ranges = False
     assert content(fetch(model)) == content([saved / SINGLE]) and server.downloads == [SINGLE]

@@ -27,7 +27,9 @@ def test_participants_get_signed_revocations(
 ) -> None:
     owner, told = Owner.create(tmp_path / "owner"), list[list[bytes]]()
     actor = SimpleNamespace(revoke=SimpleNamespace(remote=told.append))
-    status = SimpleNamespace(participants=[SimpleNamespace(name="amber-otter")], contributors=(), refused={}, votes=[])
+    status = SimpleNamespace(
+        participants=[SimpleNamespace(name="amber-otter")], authority="", contributors=(), refused={}, votes=[]
+    )
     connection = SimpleNamespace(run_id=RUN, status=lambda: status, actors=lambda: {"a": actor, "b": actor})
 
     @contextlib.contextmanager
@@ -51,7 +53,7 @@ def test_a_mistyped_ban_in_an_open_run_is_named_and_no_ticket_is_advised(tmp_pat
     owner = Owner.create(tmp_path / "owner")
     (owner.folder / DOOR).mkdir()
     DoorFiles(owner.folder / DOOR).save(DoorState(entries=[Entry(Applicant("1", "2", "Bob", ""), 1, 0.0)]))
-    status = SimpleNamespace(participants=[], contributors=(), refused={}, votes=[])
+    status = SimpleNamespace(participants=[], authority="", contributors=(), refused={}, votes=[])
     connection = SimpleNamespace(run_id=RUN, status=lambda: status, actors=dict)
     monkeypatch.setattr(module, "connect", lambda *_, **__: contextlib.nullcontext(connection))
     assert main(["revoke", RUN, "Bpb", "bob", "--owner", str(owner.folder)]) == 0
@@ -64,7 +66,7 @@ def test_a_mistyped_ban_in_an_open_run_is_named_and_no_ticket_is_advised(tmp_pat
 def test_a_revocation_that_costs_the_quorum_says_so(tmp_path, monkeypatch, capsys, voters, pauses):
     owner = Owner.create(tmp_path / "owner")
     votes = [VoteStatus(name, name, 0, "") for name in voters]
-    status = SimpleNamespace(participants=votes, contributors=(), refused={}, votes=votes, quorum=2)
+    status = SimpleNamespace(participants=votes, authority="", contributors=(), refused={}, votes=votes, quorum=2)
     connection = SimpleNamespace(run_id=RUN, status=lambda: status, actors=dict)
     monkeypatch.setattr(module, "connect", lambda *_, **__: contextlib.nullcontext(connection))
     assert main(["revoke", RUN, "lab", "--owner", str(owner.folder)]) == 0

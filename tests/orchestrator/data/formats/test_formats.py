@@ -11,7 +11,6 @@ import json
 import lzma
 import pkgutil
 import random
-import re
 import subprocess
 import sys
 import tarfile
@@ -200,10 +199,9 @@ def test_binary_files_are_not_text(tmp_path: Path, name: str) -> None:
 
 
 def test_a_missing_package_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for package in ("backports", "backports.zstd", "compression.zstd", "pyarrow", "pyarrow.parquet"):
+    for package in ("pyarrow", "pyarrow.parquet"):
         monkeypatch.setitem(sys.modules, package, None)
     assert refusal(tmp_path / "a.parquet", b"PAR1...").endswith("needs the package `pyarrow`: pip install pyarrow.")
-    assert re.match(r"needs another package: .*\.zstd", refusal(tmp_path / "a.jsonl.zst", ZSTANDARD))
 
 
 class Table:

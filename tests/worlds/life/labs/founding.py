@@ -18,7 +18,7 @@ from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.joining.ticket_file import read_tickets
 from orchestrator.run.participants.tickets import Ticket
-from tests.worlds.life.labs.login_node import Result, on_login_node
+from tests.worlds.life.labs.login_node import on_login_node
 from tests.worlds.life.labs.story import COMMON_START_S, IDLE_LIMIT_S, SNAPSHOT_INTERVAL, Lab, LabsStory
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.player import DAY_S
@@ -185,7 +185,7 @@ class Founding:
         console = self._world.console(self._machine(self._host))
         self._run(self._host, partial(host_command, host_options(**given), console, self._world.system))
 
-    def _run(self, lab: Lab, command: Callable[[], Result]) -> Result:
+    def _run[Result](self, lab: Lab, command: Callable[[], Result]) -> Result:
         """Return what a command returns. None of them waits, so nobody else runs meanwhile."""
         world = self._world
 
