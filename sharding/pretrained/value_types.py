@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -152,7 +152,7 @@ def quantize(values: Floats, dtype: str, sensitivities: Items | None = None) -> 
         out = blocks[first : first + ROUNDED_AT_ONCE]
         largest = np.abs(some).view(np.int32).max(1).view(np.float32)  # their bits have the same order, and are faster
         with np.errstate(invalid="ignore"):  # a value that is not finite lives on in the scale
-            shares: Floats = some * (np.float32(1) / np.maximum(largest, np.float32(1e-38)))[:, None]
+            shares = cast(Floats, some * (np.float32(1) / np.maximum(largest, np.float32(1e-38)))[:, None])
             if dtype == "INT8":
                 out["codes"] = np.rint(shares * np.float32(127))
                 out["scale"] = largest / np.float32(127)

@@ -84,7 +84,7 @@ def lists_of_messages(stream: BinaryIO, path: str) -> Iterator[Iterator[tuple[ob
     """
     scanner = _Scanner(stream, path)
     while scanner.next():
-        if scanner.next() == "[" and "messages" not in _as_object(scanner.peek_element()):
+        if scanner.next() == "[" and "messages" not in _as_object(scanner.peek_element(_SMALL_OBJECT)):
             yield _elements(scanner)
         else:
             yield from _lists_inside(scanner, _CHAT_LEVELS)
@@ -119,7 +119,7 @@ def _rows(scanner: _Scanner, field: str, reading: Reading) -> Iterator[tuple[obj
     if scanner.next() == "{" and not _is_row(scanner.peek(limit=_SMALL_OBJECT), field):
         yield from _rows_in_object(scanner, field, reading)
     elif scanner.next() == "[":
-        first = scanner.peek_element()
+        first = scanner.peek_element(_SMALL_OBJECT)
         if turns_in([first]) is None or _is_row(first, field):  # otherwise each line is a conversation
             yield from _elements(scanner)
             while scanner.next() == "[":
@@ -186,7 +186,8 @@ def _members(
         name = scanner.value() if scanner.next() == '"' else None
         if name is None or not scanner.take(":"):
             raise scanner.invalid("a name in double quotes and ':' are missing", place)
-        if scanner.next() != "[" or _is_row(members, field) or not _holds_rows(name, scanner.peek_element(), field):
+        may_hold_rows = scanner.next() == "[" and not _is_row(members, field)
+        if not (may_hold_rows and _holds_rows(name, scanner.peek_element(MAX_ROW_BYTES), field)):
             members[name] = scanner.value(place)
             size += scanner.last_size
         elif name.lower() in HELD_OUT_SPLITS:
@@ -274,10 +275,10 @@ class _Scanner:
         found = self._parse(0, limit, "")
         return found and found[0]
 
-    def peek_element(self) -> object:
-        """Return the first element of the array that is next; None if it is empty, too large or invalid."""
+    def peek_element(self, limit: int) -> object:
+        """Return the first element of the array that is next; None if it is empty, invalid or above `limit` bytes."""
         with suppress(_InvalidJsonError):
-            found = self._parse(1, _SMALL_OBJECT, "")
+            found = self._parse(1, limit, "")
             return found and found[0]
         return None
 

@@ -10,7 +10,7 @@ from itertools import product
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from orchestrator.data.config import DataConfig
@@ -193,6 +193,7 @@ def test_rows_are_not_taken_for_text_unless_that_is_asked_for(read):
 
 @settings(deadline=None, max_examples=40)
 @given(st.lists(st.text(min_size=1), min_size=1, max_size=5), st.integers(1, 50), st.booleans())
+@example(["a long first row " * 100, "b"], 7, False)
 @pytest.mark.slow
 def test_json_is_the_same_wherever_a_block_ends(texts, block, escaped):
     rows = [{"n": 1.5e10, "text": f"_{text}", "ok": True} for text in texts]
