@@ -21,6 +21,7 @@ from collections import deque
 import numpy as np
 
 from actors.shards.group import Array
+from sharding.anonymous_files import anonymous_file, has_anonymous_files
 
 logger = logging.getLogger(__name__)
 
@@ -148,8 +149,8 @@ class SharedTensors:
 
 
 def _new_descriptor() -> int:
-    if hasattr(os, "memfd_create"):
+    if has_anonymous_files():
         with contextlib.suppress(OSError):  # a sandbox may forbid it
-            return os.memfd_create("tessera-tensors")
+            return anonymous_file("tessera-tensors")
     with tempfile.TemporaryFile(prefix="tessera-tensors-") as file:
         return os.dup(file.fileno())

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from actors.steps.shared.arrays import Float32
+from sharding.anonymous_files import anonymous_file, can_open_anonymous_files
 
 FP32 = 4
 """Bytes of a value."""
@@ -39,8 +40,8 @@ class _File:
     """The memory of one vector."""
 
     def __init__(self, length: int) -> None:
-        if hasattr(os, "memfd_create") and os.path.isdir(f"/proc/{os.getpid()}/fd"):
-            descriptor = os.memfd_create("tessera-vector")
+        if can_open_anonymous_files():
+            descriptor = anonymous_file("tessera-vector")
             name = ""
         else:
             descriptor, name = tempfile.mkstemp(prefix="tessera-vector-")

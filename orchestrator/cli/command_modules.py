@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from functools import cache
 from importlib import import_module
-from importlib.util import find_spec
+from pkgutil import iter_modules
 from types import ModuleType
 from typing import Any
+
+import orchestrator
 
 COMMAND_MODULES = (
     "orchestrator.cli.commands.checkpoints",
@@ -54,4 +56,5 @@ def offered_by_commands(name: str) -> list[Any]:
 @cache
 def _present() -> list[ModuleType]:
     """An extension's folder may have been removed, and its commands with it."""
-    return [import_module(name) for name in COMMAND_MODULES if find_spec(name.partition(".commands.")[0])]
+    folders = {found.name for found in iter_modules(orchestrator.__path__)}
+    return [import_module(name) for name in COMMAND_MODULES if name.split(".")[1] in folders]

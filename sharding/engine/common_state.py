@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from sharding.accelerators import accelerator
+from sharding.anonymous_files import can_open_anonymous_files
 from sharding.config import AveragingConfig
 from sharding.engine.host_copies import copy_values, moved
 from sharding.engine.named_state import (
@@ -36,7 +37,7 @@ from sharding.engine.named_state import (
 )
 from sharding.engine.rank_parts import RankParts
 from sharding.engine.redistribution import Redistribution
-from sharding.engine.shared_values import SharedValues, can_share
+from sharding.engine.shared_values import SharedValues
 from sharding.optimizers.outer import custom_outer_step, outer_step
 from sharding.optimizers.reproducible import CHUNK
 from sharding.optimizers.whole_updates import WholeUpdates
@@ -95,7 +96,7 @@ class CommonState:
         self._masters_to_parts = Redistribution(own.layout, self.layout, parts.rank, device)
         length = sum(here.stop - here.start for here, _ in map(parts.common, shapes))
         size = 2 * length if custom is None else length
-        self.shared = SharedValues(size) if shares and can_share() and not parts.is_divided else None
+        self.shared = SharedValues(size) if shares and can_open_anonymous_files() and not parts.is_divided else None
         pins = on_card and size > 0
         if self.shared is not None:
             both = self.shared.values

@@ -10,17 +10,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-
-def can_share() -> bool:
-    """Whether the system has anonymous files that other processes can open, as Linux does."""
-    return hasattr(os, "memfd_create") and os.path.isdir(f"/proc/{os.getpid()}/fd")
+from sharding.anonymous_files import anonymous_file
 
 
 class SharedValues:
     """A flat fp32 tensor that begins as zeros. Its `path` can be opened while this object exists."""
 
     def __init__(self, length: int) -> None:
-        descriptor = os.memfd_create("tessera-state")
+        descriptor = anonymous_file("tessera-state")
         weakref.finalize(self, os.close, descriptor)
         os.ftruncate(descriptor, 4 * max(1, length))
         self.path = f"/proc/{os.getpid()}/fd/{descriptor}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -37,6 +38,10 @@ def cut(buffers: Sequence[memoryview]) -> Iterator[list[memoryview]]:
                 room = PIECE_BYTES
     if parts:
         yield parts
+
+
+_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
+"""The Python of conda lacks this name, although the kernel has the option."""
 
 
 class PieceSender:
@@ -78,9 +83,9 @@ class PieceSender:
 
     def add(self, stream: Stream) -> None:
         """Send over one more stream."""
-        if hasattr(socket, "TCP_NOTSENT_LOWAT"):  # a stream then takes a piece only when its window has room soon
+        if _TCP_NOTSENT_LOWAT:  # a stream then takes a piece only when its window has room soon
             with contextlib.suppress(OSError):
-                stream.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, PIECE_BYTES)
+                stream.sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, PIECE_BYTES)
         self._streams.add(stream)
         with self._changed:
             self._active.append(stream)

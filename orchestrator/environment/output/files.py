@@ -132,7 +132,7 @@ def placed_lines(path: Path, start: int = 0) -> Iterator[tuple[int, int, dict[st
     """
     if not path.exists():
         return
-    with path.open("rb") as file:
+    with path.open("rb", buffering=2**16) as file:
         end = file.seek(start)
         for text in file:
             start = end

@@ -87,7 +87,7 @@ def pickled(monkeypatch):
 @pytest.fixture(params=["anonymous memory", "temporary files"])
 def platform(request, monkeypatch, tmp_path):
     if request.param == "temporary files":
-        monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.setattr("sharding.anonymous_files._memfd_create", None)
 
 
 @pytest.mark.parametrize(("data", "tensor", "rows"), [(1, 1, 2), (8, 1, 8), (3, 1, 7), (2, 2, 3)])
@@ -211,7 +211,7 @@ def test_a_peer_that_floods_takes_only_a_share_of_the_descriptors(monkeypatch):
 
 
 def test_on_a_full_disk_without_anonymous_memory_tensors_pass_the_socket(monkeypatch, caplog):
-    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr("sharding.anonymous_files._memfd_create", None)
     monkeypatch.setattr(os, "fstatvfs", lambda _: SimpleNamespace(f_blocks=16_384, f_bavail=16_384, f_frsize=4096))
 
     async def scene():

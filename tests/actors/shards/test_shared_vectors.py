@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import pickle
 import subprocess
 import sys
@@ -23,7 +22,7 @@ MappedVectors().open(pickle.load(sys.stdin.buffer))[:] += 1
 def test_another_process_writes_its_part_and_no_file_is_left(anonymous, monkeypatch, tmp_path) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     if not anonymous:
-        monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.setattr("sharding.anonymous_files._memfd_create", None)
     vectors = SharedVectors()
     vector = vectors.new(4)
     vector[:] = 5

@@ -19,11 +19,13 @@ def hide_if_asked() -> None:
     folder = next((one for one in os.environ.get("PYTHONPATH", "").split(os.pathsep) if one.endswith(FOLDER)), None)
     if folder is None:
         return
+    import ctypes
     import socket
 
     for module, names in ((os, CALLS), (socket, OPTIONS)):
         for name in names:
             vars(module).pop(name, None)
+    ctypes.CDLL.memfd_create = None
 
     def refuse(event: str, given: tuple[object, ...]) -> None:
         if event not in ("open", "os.listdir", "os.scandir") or not str(given[0]).startswith(("/proc/", "/sys/")):
