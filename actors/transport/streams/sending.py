@@ -13,6 +13,9 @@ from dataclasses import dataclass
 from actors.transport.streams.stream import END, PIECE_BYTES, PIECE_HEAD, Stream, Wakeup
 from actors.transport.streams.tls_reader import RecordReader
 
+_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
+"""The Python of conda lacks this name, although the kernel has the option."""
+
 
 @dataclass(frozen=True)
 class _Piece:
@@ -38,10 +41,6 @@ def cut(buffers: Sequence[memoryview]) -> Iterator[list[memoryview]]:
                 room = PIECE_BYTES
     if parts:
         yield parts
-
-
-_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
-"""The Python of conda lacks this name, although the kernel has the option."""
 
 
 class PieceSender:
