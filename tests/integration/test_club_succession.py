@@ -185,9 +185,7 @@ def test_a_successor_without_a_config_trains_on_the_accepted_files_and_a_refused
         off(player, olga)
 
         def without_config(**options):
-            command = world.hosts(ada, [], **options)
-            command.args[0].config = None
-            return command
+            return world.hosts(ada, [], config=None, **options)
 
         world.type_beside(ada, without_config(take_over=True))
         player.until(lambda: player._approve_amendments() or bo.notice.host == "Ada", "Ada hosts")

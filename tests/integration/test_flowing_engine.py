@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from dataclasses import replace
 
 import pytest
@@ -110,12 +111,15 @@ def test_a_member_that_sends_noise_after_each_first_step_is_out_and_loses_its_cr
     spec = replace(
         spec, optimizer=replace(spec.optimizer, lr=0.02), train=replace(spec.train, microbatch_size=32, seq_len=16)
     )
-    with OpenEngineWorld(1, spec, 2) as world:
-        world.commit(3)
-        assert rounds_until_out(world, world.named("c0"), Lie.LATER_NOISE) <= 3
-        world.commit(len(world.rounds) + 1)
-        assert list(world.out_for_losses) == ["c0"]
-        assert all(record.work["c1"] and not record.work.get("c0") for record in world.rounds[-2:])
+    spoiled_rounds = []
+    for seed in (1, 2, 3):  # the evidence is statistical, so one seed says little about the time that it takes
+        with OpenEngineWorld(seed, spec, 2) as world:
+            world.commit(3)
+            spoiled_rounds.append(rounds_until_out(world, world.named("c0"), Lie.LATER_NOISE))
+            world.commit(len(world.rounds) + 1)
+            assert list(world.out_for_losses) == ["c0"]
+            assert all(record.work["c1"] and not record.work.get("c0") for record in world.rounds[-2:])
+    assert statistics.median(spoiled_rounds) <= 3
 
 
 def test_a_lost_microbatch_in_each_step_costs_neither_other_work_nor_inner_steps():

@@ -37,6 +37,7 @@ def test_replicas_go_on_when_nodes_die_one_by_one_and_a_new_node_is_taken(tmp_pa
             run.trains_with(3)
             nodes[0].kill()
             run.trains_with(2)
+            run.wait(lambda: any(view["left"] for view in run.events("ViewChanged")), "a view without the dead voter")
             nodes[1].kill()  # half of the voters
             survivor = run.trains_with(1)
             cluster.add()

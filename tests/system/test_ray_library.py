@@ -101,7 +101,8 @@ def test_a_job_shows_its_parts_its_traces_and_its_last_checkpoint_and_says_nothi
     }
 
     said = [status()]
-    assert "2 x CPU, fp32, tensor parallel 2, data parallel 1, ZeRO 1" in said[0] and "dense (fp32)" in said[0]
+    unwrapped = " ".join(said[0].split())  # where a line breaks depends on the figures in it
+    assert "2 x CPU, fp32, tensor parallel 2, data parallel 1, ZeRO 1" in unwrapped and "dense (fp32)" in unwrapped
     majority = [actor["pid"] for actor in actors if actor["actorClass"] == "MeshActor"][:2]
     try:
         for pid in majority:

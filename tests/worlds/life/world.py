@@ -91,10 +91,9 @@ class LifeWorld(MachineWorld):
     def hosts(self, machine: Machine, settings: Sequence[str], **options: object) -> Callable[[], int]:
         """Return `tessera host` with the shipped club.yaml, these settings, and options such as `continues=True`."""
         given = host_options(
-            config=str(RUN_CONFIGS / "club.yaml"),
             set=[*settings, f"telemetry.output={machine.disk}/outputs"],
             name=machine.name,
-            **options,
+            **{"config": str(RUN_CONFIGS / "club.yaml")} | options,
         )
         return partial(host_command, given, self.console(machine), self.system)
 
