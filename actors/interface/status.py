@@ -298,3 +298,5 @@ class MeshStatus:
     """Whether all participants are those of the user who has started the run, and nothing is sealed."""
     has_removed_voters: bool = False
     """Whether the committed view has members whose removal the owner has signed. `votes` leaves them out."""
+    model_dtype: str = "fp32"
+    """The type in which the codec `dense` sends by default."""

@@ -112,6 +112,7 @@ def describe_run(
         latest=runtime.log.records[-1] if runtime.log.records else None,
         profiles=_profiles(list(runtime.log.records)[-MAX_STEPS_PROFILED:]),
         codec=spec.codec,
+        model_dtype=spec.model.dtype,
         round_losses=dict(enumerate(protocol.context.plan.losses, protocol.context.step)) if protocol else {},
         quorum=protocol.context.view.quorum if protocol else 0,
         liars=spec.consensus.liars,

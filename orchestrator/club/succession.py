@@ -24,6 +24,7 @@ from orchestrator.club.folder.settings import asked_settings, is_in_recipe
 from orchestrator.club.folder.start import end_command
 from orchestrator.club.folder.stored_state import COMMAND
 from orchestrator.club.formats.charters import install_succession
+from orchestrator.club.log.head import stored_head
 from orchestrator.club.network.port import bound_host, with_port
 from orchestrator.club.people.governance import Governance, new_host_warning
 from orchestrator.club.system import SYSTEM, System
@@ -111,6 +112,9 @@ def with_inherited(training: Training, asked: Mapping[str, Any]) -> Training:
     """
     club = ClubFolder.at(training.folder)
     recipe, fixed = ({}, {}) if club is None else inherited_settings(club)
+    head = stored_head(training.folder)
+    if head is not None and head.state.later_cuts is not None:  # the notice has them only after a switch
+        fixed |= head.state.later_cuts.settings
     same = {key: value for key, value in (recipe | fixed).items() if key in training.asked and asked.get(key) == value}
     return replace(training, asked=training.asked | same)
 

@@ -13,7 +13,7 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def describe_boundaries(codec: CodecConfig, stages: int, model_type: str = "the model's type") -> str:
+def describe_boundaries(codec: CodecConfig, stages: int, model_type: str) -> str:
     """Return the codec of all boundaries, or of each if they differ."""
     if stages == 1:
         return "none, since there is one stage"

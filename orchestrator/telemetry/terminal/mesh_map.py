@@ -118,7 +118,7 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
     if is_plain:
         return Group(*parts, Text("--verbose adds the connections, the speed of each part and the last events.", "dim"))
     if status.codec is not None and status.stages and status.total_steps:
-        codec = describe_boundaries(status.codec, status.stages)
+        codec = describe_boundaries(status.codec, status.stages, status.model_dtype)
         parts.append(Text("codec between stages: ", "dim").append(codec, "default"))
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:
