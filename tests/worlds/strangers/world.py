@@ -212,6 +212,7 @@ class OpenWorld(RuntimeWorld):
         if view.voters - len(gone) < view.quorum:
             self.reached["the owner has removed a voter"] += 1
             self.invariants.removed |= frozenset(gone)
+            self.liveness.disturbed_at = self.now  # without a quorum, nobody could get a vote until now
             signature = self._signed(removal_text(self.spec.run_id, view.number, gone))
             removal = RemoveVoters(view.number, gone, signature.hex())
             for home in self.founders:
