@@ -26,6 +26,7 @@ def hide_if_asked() -> None:
         for name in names:
             vars(module).pop(name, None)
     ctypes.CDLL.memfd_create = None
+    os.process_cpu_count = os.cpu_count  # as on a Mac; that of Linux calls sched_getaffinity
 
     def refuse(event: str, given: tuple[object, ...]) -> None:
         if event not in ("open", "os.listdir", "os.scandir") or not str(given[0]).startswith(("/proc/", "/sys/")):
