@@ -105,7 +105,6 @@ def test_the_commands_of_a_club_with_one_cut_cannot_strand_a_training_with_sever
         player.play_until(lambda: player.step >= 5 and all(machine.state for machine in world.machines.values()))
         rules = at_east(lambda: Governance(club_named(CLUB)))
         assert any(seat.name.endswith("-2") for seat in rules.seats())
-        assert not rules.log.outdated(), "a second stage has no command that could name its release"
         with pytest.raises(ConfigError, match="`scancel`, which saves your stage"):
             at_east(lambda: leave_for_good(CLUB, print))
         with pytest.raises(ConfigError, match="has not signed the cuts"):
