@@ -26,6 +26,8 @@ def hide_if_asked() -> None:
         for name in names:
             vars(module).pop(name, None)
     ctypes.CDLL.memfd_create = None
+    if module := sys.modules.get("sharding.anonymous_files"):  # a fork has imported it before
+        module._memfd_create = None
     os.process_cpu_count = os.cpu_count  # as on a Mac; that of Linux calls sched_getaffinity
 
     def refuse(event: str, given: tuple[object, ...]) -> None:
