@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from functools import cache
 from importlib import import_module
+from pathlib import Path
 from pkgutil import iter_modules
 from types import ModuleType
 from typing import Any
-
-import orchestrator
 
 COMMAND_MODULES = (
     "orchestrator.cli.commands.checkpoints",
@@ -56,5 +55,5 @@ def offered_by_commands(name: str) -> list[Any]:
 @cache
 def _present() -> list[ModuleType]:
     """An extension's folder may have been removed, and its commands with it."""
-    folders = {found.name for found in iter_modules(orchestrator.__path__)}
+    folders = {found.name for found in iter_modules([str(Path(__file__).parents[1])])}
     return [import_module(name) for name in COMMAND_MODULES if name.split(".")[1] in folders]

@@ -1,3 +1,3 @@
 """What the last release consists of. Run as a program, `own_wheel.py` prints the value for a new one."""
 
-RELEASE_DIGEST = "f160eee055b7247a57d9d51283ef78c6cfb848f493f670dddecf19ca9553f0a2"
+RELEASE_DIGEST = "59051af57c1a67e94743757ce6d79003ca850febfb4f1200df51bda1c7b92858"

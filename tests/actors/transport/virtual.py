@@ -102,6 +102,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         future.add_done_callback(self._thread_done)
         return future
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Wait without a deadline: the clock would jump to it while the real threads still end."""
+        await super().shutdown_default_executor()
+
     def _thread_done(self, future: asyncio.Future[Any]) -> None:
         self._jumping.threads -= 1
 
