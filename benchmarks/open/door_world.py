@@ -35,6 +35,7 @@ from actors.transport.security.identity import Identity, Owner
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
@@ -42,7 +43,7 @@ from orchestrator.open_run.admission.messages import read_request
 from orchestrator.open_run.admission.service import DoorService
 from orchestrator.open_run.contributor.joining import contribute
 from orchestrator.open_run.contributor.minimums import Machine
-from orchestrator.open_run.contributor.system import ContributorSystem
+from orchestrator.open_run.contributor.role import ContributorSystem
 from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.ending.errors import EXIT_CODES
 from orchestrator.run.joining.background import comes_back
@@ -51,7 +52,6 @@ from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run
 from orchestrator.run.joining.ticket_config import joining_config
 from orchestrator.run.operate.join import LaunchMode
-from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testing.home import DOWN, Home
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Quality

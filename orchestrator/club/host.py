@@ -67,7 +67,7 @@ from orchestrator.planning.offers import Shortfall
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, RunEnded
 from orchestrator.run.local.join_lock import running_join
-from orchestrator.run.participants.people import checked_person
+from orchestrator.run.participants.names import checked_person
 from orchestrator.run.participants.report import check_report_folder, report_folder
 
 CALL_S = 60.0

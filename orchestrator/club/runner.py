@@ -25,13 +25,13 @@ from orchestrator.club.switching.stopping import note_first_start
 from orchestrator.club.system import CommandSystem
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.role import Role
 from orchestrator.run.joining.runner import take_part
 from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import flat
-from orchestrator.run.participants.tickets import Ticket
 
 OF_A_MACHINE = (
     *("local.", "limits.", "telemetry.", "model.pretrained", "mesh.proxy"),

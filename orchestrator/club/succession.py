@@ -31,10 +31,10 @@ from orchestrator.club.system import SYSTEM, System
 from orchestrator.config.given import from_argument
 from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import HOSTED, Ticket
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import SOURCE
-from orchestrator.run.participants.tickets import HOSTED, Ticket
 
 NEXT_OWNER = "next.owner"
 """The folder with the authority that a member has proposed. It becomes `owner` once that member is the host."""

@@ -11,7 +11,7 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.config.roster import RunData
-from orchestrator.run.participants.tickets import HOSTED, Ticket
+from orchestrator.config.tickets import HOSTED, Ticket
 
 
 def hosted_ticket(training: Training, name: str, use_by: int, holder: str) -> Ticket:

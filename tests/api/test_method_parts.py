@@ -9,10 +9,10 @@ import pytest
 import tessera
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash
+from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining import system
 from orchestrator.run.joining.ticket_config import joining_config, prepare
-from orchestrator.run.participants.tickets import Ticket
 from sharding import parts
 from sharding.codec_ends import CodecEnds
 from tessera import consent, registry

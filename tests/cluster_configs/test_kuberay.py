@@ -16,7 +16,7 @@ from lightkube.models.core_v1 import Container, PersistentVolumeClaim, Service
 
 from actors.interface.node_loss import SHORTEST_NOTICE_S
 from actors.participant.mesh_actor import MeshActor
-from orchestrator.cli.arguments import argument_parser
+from orchestrator.cli.main import argument_parser
 from orchestrator.config.loading import load
 from orchestrator.run.cluster import follow_job
 from tests.cluster_configs import resources

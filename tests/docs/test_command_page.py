@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from orchestrator.cli.arguments import argument_parser
+from orchestrator.cli.main import argument_parser
 from orchestrator.cli.overview import commands_page, subcommands
 from tests.docs.pages import ROOT
 

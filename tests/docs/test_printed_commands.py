@@ -10,7 +10,7 @@ from functools import cache
 
 import pytest
 
-from orchestrator.cli.arguments import argument_parser, parse_arguments
+from orchestrator.cli.main import argument_parser, parse_arguments
 from orchestrator.cli.overview import subcommands
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import RunConfig

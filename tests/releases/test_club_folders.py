@@ -15,7 +15,7 @@ from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
 from orchestrator.club.formats.notice import stored_notice
-from orchestrator.run.participants.tickets import Ticket
+from orchestrator.config.tickets import Ticket
 from tests.releases.clubs import HOST, INVITED, MOMENTS, PEOPLE, site_folder, state_home, unpack_club
 
 

@@ -16,7 +16,7 @@ from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.log.head import later_head, stored_head
-from orchestrator.run.participants.tickets import Ticket
+from orchestrator.config.tickets import Ticket
 from tests.orchestrator.club.homes import Homes, Machines
 from tests.releases.clubs import HOST, INVITED, PEOPLE, WITH_LOG, site_folder, unpack_club
 

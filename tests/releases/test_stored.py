@@ -32,6 +32,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import as_dict, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.environment.installation.versions import VERSION
 from orchestrator.migrations.setting_names import NEW_NAMES, RETIRED
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
@@ -39,7 +40,6 @@ from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.participants.specs import initial_specs
-from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.ledger_file import read_ledger

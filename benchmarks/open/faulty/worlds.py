@@ -24,7 +24,7 @@ from actors.steps.shared.shard_jobs import Purpose
 from benchmarks.open.faulty.outcome import AMOUNTS, TIMES
 from benchmarks.open.open_run import OpenRun
 from benchmarks.open.world import OpenRunWorld
-from orchestrator.open_run.admission.capacity import free_seats
+from orchestrator.open_run.admission.seating import free_seats
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.testing.network import Quality
 from sharding.config import AveragingConfig

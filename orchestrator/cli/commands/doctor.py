@@ -54,7 +54,7 @@ def declare(commands: Commands) -> None:
 
 
 def _doctor(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.run.participants.tickets import is_ticket
+    from orchestrator.config.tickets import is_ticket
 
     if options.set and is_ticket(options.set[0]):
         return _check_for_ticket(options, console)
@@ -83,9 +83,9 @@ def _check_for_config(options: argparse.Namespace, console: Console) -> int:
 
 def _check_for_ticket(options: argparse.Namespace, console: Console) -> int:
     """Check this machine, and ask the run's participants whether they accept it. The ticket stays unused."""
+    from orchestrator.config.tickets import Ticket
     from orchestrator.run.doctor.checkup import show_findings
     from orchestrator.run.joining.ticket_config import greeter, is_renewed, joining_config, known_addresses, prepare
-    from orchestrator.run.participants.tickets import Ticket
     from sharding.parts import find_part
 
     if options.device:

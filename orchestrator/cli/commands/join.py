@@ -25,8 +25,8 @@ from orchestrator.cli.shared_flags import (
 )
 
 if TYPE_CHECKING:
+    from orchestrator.config.tickets import Ticket
     from orchestrator.run.operate.join import LaunchMode
-    from orchestrator.run.participants.tickets import Ticket
 
 
 JOINED_RUN = "TESSERA_JOINED_RUN"
@@ -156,9 +156,9 @@ def flag_settings(options: argparse.Namespace) -> list[str]:
 
 
 def _join(options: argparse.Namespace, console: Console) -> int:
+    from orchestrator.config.tickets import is_ticket
     from orchestrator.run.doctor.checkup import warn_of_unused_proxies
     from orchestrator.run.local.join_lock import TakenElsewhereError
-    from orchestrator.run.participants.tickets import is_ticket
 
     given = dict(setting.partition("=")[::2] for setting in (options.ticket, *options.set))
     warn_of_unused_proxies(given.get("mesh.proxy", ""))
@@ -174,10 +174,10 @@ def _join(options: argparse.Namespace, console: Console) -> int:
 
 
 def _read_request(options: argparse.Namespace) -> JoinRequest:
+    from orchestrator.config.tickets import is_ticket
     from orchestrator.run.joining.background import STARTED_AGAIN
     from orchestrator.run.joining.ticket_file import TICKET_FILE, read_ticket
     from orchestrator.run.operate.join import LaunchMode
-    from orchestrator.run.participants.tickets import is_ticket
 
     text = options.ticket
     settings = options.set
@@ -201,10 +201,10 @@ def _read_request(options: argparse.Namespace) -> JoinRequest:
 
 
 def _take_part(request: JoinRequest, console: Console) -> int:
+    from orchestrator.config.tickets import Ticket
     from orchestrator.run.joining.ticket_config import is_renewed
     from orchestrator.run.joining.ticket_file import without_secret
     from orchestrator.run.operate.join import join_run
-    from orchestrator.run.participants.tickets import Ticket
     from tessera.process_system import ProcessSystem
 
     options = request.options

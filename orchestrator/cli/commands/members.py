@@ -120,6 +120,6 @@ def _declare_pardon(commands: Commands) -> None:
 
 
 def _pardon(options: argparse.Namespace, console: Console) -> int:
-    from orchestrator.run.operate.pardon import pardon
+    from orchestrator.run.operate.owner import pardon
 
     return pardon(options.run, options.name, options.address, options.owner, console)

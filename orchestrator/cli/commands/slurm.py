@@ -98,9 +98,9 @@ def _with_job_cluster(config: RunConfig) -> RunConfig:
 
 def _join_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
     """Take a seat on each of the job's nodes."""
+    from orchestrator.config.tickets import is_ticket
     from orchestrator.run.joining.slurm_seats import take_seats
     from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
-    from orchestrator.run.participants.tickets import is_ticket
     from orchestrator.run.slurm.array_tasks import claim_tickets
     from orchestrator.run.slurm.job import correct_variables, job_id
     from orchestrator.run.slurm.requeued_work import with_requeue

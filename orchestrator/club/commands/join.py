@@ -13,7 +13,7 @@ from orchestrator.cli.commands.join import JoinPart, JoinRequest, flag_settings
 from orchestrator.cli.declaring import Commands
 
 if TYPE_CHECKING:
-    from orchestrator.run.participants.tickets import Ticket
+    from orchestrator.config.tickets import Ticket
 
 
 def extend(commands: Commands) -> None:
@@ -117,9 +117,9 @@ def _refuse_guests_flags(options: argparse.Namespace, folder: Path) -> None:
 def _declare_lab(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.club.founding.joining import declare_lab
     from orchestrator.config.job_files import check_folder_outside_job
+    from orchestrator.config.tickets import Ticket, is_ticket
     from orchestrator.run.joining.ticket_config import is_renewed
     from orchestrator.run.joining.ticket_file import TICKET_FILE, read_tickets
-    from orchestrator.run.participants.tickets import Ticket, is_ticket
 
     check_folder_outside_job("join --sites")
     settings = [*flag_settings(options), *options.set]

@@ -20,7 +20,7 @@ from orchestrator.club.folder.lab_seats import chosen_degrees
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.machines.box import DEGREES, Degrees
 from orchestrator.planning.machines.participants_file import SPEEDS, ParticipantEntry, SiteEntry, read_sites
-from orchestrator.run.participants.people import person_group
+from orchestrator.run.participants.names import person_group
 
 MAX_BOXES = 64
 MAX_FILE_BYTES = 4 << 20

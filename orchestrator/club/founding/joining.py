@@ -50,12 +50,12 @@ from orchestrator.config.given import from_argument
 from orchestrator.config.loading import plain_values
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.sources import from_arguments, with_whole_values
+from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.local.join_lock import only_join, running_join
-from orchestrator.run.participants.tickets import Ticket
 
 SCRIPT = "my-runs/slurm.sbatch"
 CORES_A_CARD = 4

@@ -18,10 +18,10 @@ from orchestrator.club.life.events import Present
 from orchestrator.club.switching.cuts import labs_of, with_layout
 from orchestrator.club.versions.starts import Gathering
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.planning.majority_cuts import MOST_LABS, MajorityCut, MajorityCuts, majority_cuts, share_lines
 from orchestrator.planning.offers import DeclaredOffer, Shortfall, chosen_cut
 from orchestrator.run.participants.founding import founding_signature
-from orchestrator.run.participants.tickets import Ticket
 from orchestrator.telemetry.incidents.incident import names
 from sharding.plan.layer_shares import LayerShares
 

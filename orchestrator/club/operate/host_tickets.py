@@ -24,7 +24,7 @@ from orchestrator.run.operate.ticket import (
     print_commands,
 )
 from orchestrator.run.participants.guest_store import URL, rights_advice, shared_url
-from orchestrator.run.participants.people import checked_person, person_group
+from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.run.participants.site_shares import site_group
 
 

@@ -45,7 +45,7 @@ from orchestrator.club.migrations.requests import waiting_requests
 from orchestrator.club.switching.cut_text import later_cut_lines
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.standard_streams import can_ask
-from orchestrator.run.participants.people import checked_person, person_group
+from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
 from sharding.plan.steering import described
 

@@ -10,16 +10,16 @@ from typing import Any
 from llguidance import LLMatcher
 
 from actors.inference.serving.requests import MAX_GRAMMAR
+from orchestrator.inference.gateway.argument_types import referred
 from orchestrator.inference.gateway.bodies import Body, ChatBody, Function
 from orchestrator.inference.gateway.errors import ApiError
-from orchestrator.inference.gateway.schema_size import written_size
 from orchestrator.inference.gateway.vocabulary import Vocabulary
 from sharding.generation.grammars import MAX_SYMBOLS, parser_limits
 
 MAX_REFERENCES = 256
 """`$ref`s in the schemas of one request. The library follows them by recursion."""
 MAX_PARTS = 50_000
-"""The most parts of the schemas of one request, as `written_size` counts them."""
+"""The most parts of the schemas of one request, as `_written_size` counts them."""
 _LAYOUT = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 """If it may, a small model can write spaces until `max_tokens`."""
 _SIMPLE_OBJECT = {"type", "properties", "required", "title", "description", "$defs", "$schema"}
@@ -53,7 +53,7 @@ def _why_refused(body: Body, grammar: bytes, vocabulary: Vocabulary) -> str:
     tools = body.callable_tools(has_tools=vocabulary.form.has_tools) if isinstance(body, ChatBody) else []
     schemas = [body.structured_outputs.json_schema or {}, *({"type": "object", **tool.parameters} for tool in tools)]
     too_large = f"with its references written out, it has more than {MAX_PARTS:,} parts"
-    if sum(map(written_size, schemas)) > MAX_PARTS:
+    if sum(map(_written_size, schemas)) > MAX_PARTS:
         return too_large
     is_wrong, said = LLMatcher.validate_grammar_with_warnings(grammar.decode(), limits=parser_limits())
     if not is_wrong:
@@ -150,3 +150,50 @@ def _literal(text: str, vocabulary: Vocabulary) -> str:
 
 def _escaped(text: str) -> str:
     return re.sub(r"[|\[\].]", r"\\\g<0>", text)
+
+
+# Counts the parts of a JSON schema as llguidance would write them out, without doing that.
+#
+# The library copies what a reference names wherever it must intersect two schemas, and checks its own limits only
+# afterwards. A few kilobytes of definitions that each use the next one twice would take gigabytes.
+
+_ANNOTATIONS = frozenset(
+    ("title", "description", "default", "examples", "deprecated", "discriminator", "$comment", "$schema", "$id")
+)
+_DEFINITIONS = ("$defs", "definitions")
+_COMBINED = frozenset(("$ref", "allOf", "anyOf", "oneOf"))
+
+
+def _written_size(schema: Mapping[str, Any]) -> int:
+    """Return an upper bound for the number of objects in a schema whose intersected references are written out."""
+    names = {f"#{one['$anchor']}": one for one in _objects(schema) if "$anchor" in one}
+    names |= {str(one["$id"]): one for one in _objects(schema) if "$id" in one}
+    known: dict[tuple[int, bool], int] = {}
+
+    def size(part: object, is_copied: bool) -> int:
+        if not isinstance(part, Mapping):
+            return sum(size(one, is_copied) for one in part) if isinstance(part, list) else 0
+        key = (id(part), is_copied)
+        if key not in known:
+            known[key] = 1  # where a schema refers to itself
+            copies = is_copied or _is_intersection(part)
+            total = 1 + sum(size(one, copies and name not in _DEFINITIONS) for name, one in part.items())
+            if copies and isinstance(reference := part.get("$ref"), str):
+                base, mark, pointer = reference.partition("#")
+                total += size(names.get(reference) or referred(names.get(base, schema), mark + pointer), True)
+            known[key] = total
+        return known[key]
+
+    return size(schema, False)
+
+
+def _is_intersection(schema: Mapping[str, Any]) -> bool:
+    keys = schema.keys() - _ANNOTATIONS - set(_DEFINITIONS)
+    has_several = isinstance(schema.get("allOf"), list) and len(schema["allOf"]) > 1
+    return has_several or (len(keys) > 1 and not _COMBINED.isdisjoint(keys))
+
+
+def _objects(part: object) -> list[Mapping[str, Any]]:
+    if isinstance(part, Mapping):
+        return [part, *_objects(list(part.values()))]
+    return [found for one in part for found in _objects(one)] if isinstance(part, list) else []

@@ -9,6 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
+from prompt_toolkit import PromptSession
+from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+from prompt_toolkit.keys import Keys
+from prompt_toolkit.output import create_output
 from rich.console import Console
 
 from actors.inference.serving.requests import RefusedError
@@ -18,7 +22,6 @@ from orchestrator.inference.gateway.answers import pieces_of, requests_of
 from orchestrator.inference.gateway.bodies import ChatBody, Turn
 from orchestrator.inference.gateway.choices import Choice
 from orchestrator.inference.gateway.long_chats import left_out_note, newest_turns, prompt_room, shortened
-from orchestrator.inference.terminal.chat_input import questions
 from orchestrator.inference.terminal.options import WriterOptions
 from orchestrator.run.control.run_connection import connect
 
@@ -144,3 +147,34 @@ def _by_stages(actors: Sequence[Any], choice: Choice, options: WriterOptions) ->
             await model.close()
 
     return lambda turns, write: asyncio.run(ask(turns, write))
+
+
+# Reads the questions of `tessera chat`. In a terminal, a pasted text is one question however many lines it has.
+
+COMMANDS = ("/again", "/new")
+
+
+def questions() -> Iterator[str]:
+    """Yield them until the input ends. A pipe or a file has one in each line."""
+    if not sys.stdin.isatty():
+        yield from (line.strip() for line in sys.stdin)
+        return
+    keys = KeyBindings()
+    keys.add("enter")(_enter)
+    keys.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))
+    session = PromptSession[str]("\n> ", key_bindings=keys, output=create_output(always_prefer_tty=True))
+    while True:
+        try:
+            yield session.prompt().strip()
+        except EOFError:
+            return
+
+
+def _enter(event: KeyPressEvent) -> None:
+    """Most terminals mark a paste. In the others, its next line has arrived together with the end of this one."""
+    waiting = [one.key for one in event.app.key_processor.input_queue if one.key != Keys.CPRResponse]
+    has_more_text = any(not isinstance(key, Keys) for key in waiting)
+    if has_more_text and event.current_buffer.text.strip() not in COMMANDS:
+        event.current_buffer.insert_text("\n")
+    else:
+        event.current_buffer.validate_and_handle()

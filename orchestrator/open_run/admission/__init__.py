@@ -3,8 +3,8 @@
 The driver of each founding site keeps a *door*: a port at which it hands out ordinary tickets as a delegate.
 
 - `line.py`: the public line, which names the owner's key and the doors.
-- `door.py`: the queue, a pure state machine. `capacity.py` says how many the run can take, and `accounts.py` who may.
-- `seating.py` tells the door what the run needs, and `earnings.py` what each seat has brought.
+- `door.py`: the queue, a pure state machine. `accounts.py` says who may enter.
+- `seating.py` tells the door how many machines the run can take, which it needs, and what each seat has brought.
 - `messages.py`, `port.py` and `client.py`: what travels, and its two ends. `link_readings.py` keeps the measured rates.
 - `service.py` connects them to the run, and `files.py` keeps what has to outlive a resume.
 

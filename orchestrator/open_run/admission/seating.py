@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Collection, Sequence
+import math
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence, Set
 from operator import attrgetter
+from statistics import median_high
 
 from actors.interface.spec import step_setup
 from actors.interface.status import MeshStatus, RunPhase
+from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
 from actors.steps.open_run.flowing.useful_uplink import MBIT, Offer, needed_uplink
+from actors.steps.rounds.led_slot import PauseReason
 from actors.steps.shared.faults import PATIENT_ROUNDS, USUAL_ROUNDS, suspensions_in
+from orchestrator.config.checks import run_shape
 from orchestrator.config.run_config import RunConfig
-from orchestrator.open_run.admission.capacity import free_seats, joining, most_seats, present, room
 from orchestrator.open_run.admission.door import LEAVING_S, Door, Entry
-from orchestrator.open_run.admission.earnings import note_round
+from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.run.participants.specs import participant_spec
 from sharding.plan.partition import partition
@@ -97,7 +102,7 @@ class Seating:
             for entry in seated
             if entry.seat in throughout or now - max(entry.seated_at, entry.credited_at) > JOINING_S
         ]
-        note_round(now, judged, work, record.stages)
+        _note_round(now, judged, work, record.stages)
         door.changed |= bool(judged)
 
     def _review_suspensions(self, door: Door, now: float, status: MeshStatus, stuck: set[str]) -> set[str]:
@@ -146,7 +151,7 @@ class Seating:
         crowd += [
             Offer(one.tokens_per_s, one.tokens_per_s * self._cost.sent) for one in computing if one.name in others
         ]
-        best = heapq.nlargest(most_seats(self._config) - len(crowd), asking, key=attrgetter("claimed_speed"))
+        best = heapq.nlargest(_most_seats(self._config) - len(crowd), asking, key=attrgetter("claimed_speed"))
         larger = crowd + [Offer(entry.claimed_speed, self._uplink(entry)) for entry in best]
         return min(needed_uplink(setup, cards, crowd), needed_uplink(setup, cards, larger)) / MBIT
 
@@ -158,7 +163,7 @@ class Seating:
         working = present(status) - joining(status) - leaving - set(standing_by)
         working -= {entry.seat for entry in door.seated if entry.rounds_out}
         returned = [entry for entry in door.seated if entry.has_stood_by and entry.seat in working]
-        for entry in heapq.nsmallest(len(working) - most_seats(self._config), returned, key=attrgetter("speed")):
+        for entry in heapq.nsmallest(len(working) - _most_seats(self._config), returned, key=attrgetter("speed")):
             door.dismiss(now, entry, "the run has more machines than seats, and this one has had to stand by")
 
     def _dismiss_idle(self, door: Door, now: float, status: MeshStatus, standing_by: Collection[str]) -> None:
@@ -168,3 +173,128 @@ class Seating:
         for entry in door.seated:
             if self._standing_by_since.get(entry.seat, commit) < commit and (lack := door.lack_of(entry)):
                 door.dismiss(now, entry, lack)
+
+
+# How many more contributors a run can take now. Pure functions.
+
+CHECKED_REPLICAS = 3
+"""Wrong work is convicted only among this many replicas, so a stage takes them also if it gets no faster."""
+HEADROOM = 1.25
+"""Open stages may be this much faster than the slowest reserved one, since somebody is always leaving."""
+SOURCES = 3
+"""A newcomer fetches its state from at least this many replicas, where a stage has them."""
+MAX_MEMBERS = 1000
+
+
+def present(status: MeshStatus) -> set[str]:
+    """Return the names of the contributors' machines that have a stage, and of all that wait for one."""
+    return {one.name for one in status.contributors if not one.is_convicted} | set(status.without_stage)
+
+
+def joining(status: MeshStatus) -> set[str]:
+    """Return those of `present` that do not compute yet."""
+    return present(status) - {one.name for one in (*status.votes, *status.non_voters)}
+
+
+def room(config: RunConfig, status: MeshStatus, stuck: Set[str] = frozenset()) -> int:
+    """Return how many machines may be admitted: as many as the replicas can feed at once, and as the run can use.
+
+    `stuck`: those that have been joining, or leaving, for too long to keep others waiting.
+    """
+    if status.phase != RunPhase.TRAINING and PauseReason.NO_CARD.value not in status.paused:
+        return 0
+    members = _members(status)
+    coming = len(present(status) - stuck - members)
+    opened = [replicas for stage, replicas in _speeds(config, status).items() if stage not in config.layout.reserved]
+    fed = sum(max(1, (len(replicas) + config.layout.holders) // SOURCES) for replicas in opened) - coming
+    count = max(0, min(fed, free_seats(config, status, stuck), MAX_MEMBERS - len(members) - coming))
+    return count if run_shape(config).can_begin(len(members) + coming + count) else 0
+
+
+def _most_seats(config: RunConfig) -> int:
+    """Return how many contributors a run takes at most. Larger stages could not check their sums."""
+    layout = config.layout
+    most = config.public.max_contributors or MAX_MEMBERS
+    if has_flowing_rounds(config):
+        most = min(most, MOST_STAGE_SEATS * (layout.stages - len(layout.reserved)))
+    return most
+
+
+def free_seats(config: RunConfig, status: MeshStatus, stuck: Set[str] = frozenset()) -> int:
+    """Return how many more machines the run can use."""
+    here = present(status) - stuck
+    free = _most_seats(config) - len(here)
+    if config.public.max_contributors:
+        return free
+    speeds = _speeds(config, status, stuck)
+    wanted = HEADROOM * min(sum(speeds.pop(stage)) for stage in config.layout.reserved)
+    microbatches = config.steering.after(status.changes).newest.train.num_microbatches
+    lacking = sum(_lacking(replicas, wanted, microbatches) for replicas in speeds.values())
+    return min(free, lacking - len(here - _members(status)))
+
+
+def _members(status: MeshStatus) -> set[str]:
+    return {one.name for one in (*status.votes, *status.non_voters)}
+
+
+def _speeds(config: RunConfig, status: MeshStatus, without: Set[str] = frozenset()) -> dict[int, list[float]]:
+    """Return stage -> the tokens/s of the members that compute it."""
+    members = _members(status) - without
+    speeds: dict[int, list[float]] = {stage: [] for stage in range(config.layout.stages)}
+    for one in status.participants:
+        if one.name in members and not one.is_holder:
+            speeds[one.stage].append(one.tokens_per_s)
+    return speeds
+
+
+def _lacking(speeds: list[float], wanted: float, microbatches: int) -> int:
+    """Return how many more replicas like its own a stage can use. Each needs a microbatch in every step."""
+    measured = [speed for speed in speeds if speed > 0]
+    needed = math.ceil(wanted * len(measured) / sum(measured)) if measured else 0
+    return max(0, max(CHECKED_REPLICAS, min(needed, microbatches)) - len(speeds))
+
+
+# What the machines of a door have earned in the run's rounds, as against what they have claimed. Pure.
+
+FADE = 0.75
+"""The weight of earlier rounds in a machine's earned speed."""
+FEWEST_PEERS = 3
+"""A machine is compared with those of its own stage if that has this many, and otherwise with all."""
+
+
+def _note_round(now: float, entries: Sequence[Entry], work: Mapping[str, int], stages: Mapping[str, int]) -> None:
+    """Take the credit of a round, for the machines that were there throughout.
+
+    Nobody computes all the time, so credit is not compared with a claim directly. It is converted into a speed at the
+    rate at which a typical machine has turned its claim into credit.
+
+    Args:
+        now: the time.
+        entries: those machines.
+        work: name -> its credited microbatches.
+        stages: name -> its stage.
+    """
+    credited = [entry for entry in entries if work.get(entry.seat) and entry.claimed_speed]
+    by_stage: defaultdict[int, list[Entry]] = defaultdict(list)
+    for entry in credited:
+        by_stage[stages[entry.seat]].append(entry)
+    for entry in entries:
+        entry.rounds += 1
+        if not work.get(entry.seat):  # a lost round may be the run's fault, so only several in a row count
+            entry.idle_rounds += 1
+            continue
+        entry.idle_rounds = 0
+        entry.credited_at = now
+        if not entry.claimed_speed:
+            continue
+        peers = by_stage[stages[entry.seat]]
+        if len(peers) < FEWEST_PEERS:
+            peers = credited
+        usual_rate = median_high(work[peer.seat] / peer.claimed_speed for peer in peers)
+        usual_work = median_high(work[peer.seat] for peer in peers)
+        entry.earned_speed = _faded(entry.earned_speed, work[entry.seat] / usual_rate)
+        entry.relative_work = _faded(entry.relative_work, work[entry.seat] / usual_work)
+
+
+def _faded(known: float, new: float) -> float:
+    return FADE * (known or new) + (1 - FADE) * new

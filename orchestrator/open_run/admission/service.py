@@ -27,6 +27,7 @@ from actors.transport.security.identity import Identity, Owner, authority_id, ch
 from actors.transport.security.vouchers import Delegate, Voucher
 from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import Ticket, reachable_addresses
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.source_digest import unchecked_sources
 from orchestrator.environment.installation.versions import VERSION
@@ -59,7 +60,6 @@ from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.report import report_folder
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.participants.site_tickets import checked_roster
-from orchestrator.run.participants.tickets import Ticket, reachable_addresses
 
 log = logging.getLogger("tessera.door")
 TICKET_DAYS = 30

@@ -16,11 +16,11 @@ from checkpoint.storage.free_space import free_bytes
 from orchestrator.config.given import from_argument
 from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.messages import Terms
 from orchestrator.planning.offers import measured_device
 from orchestrator.run.joining.ticket_config import joining_config
-from orchestrator.run.participants.tickets import Ticket
 from orchestrator.telemetry.format.text import size
 
 

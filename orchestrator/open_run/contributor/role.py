@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import shlex
 import shutil
+import threading
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -29,21 +30,29 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.files import write_atomic
 from orchestrator.open_run.admission.client import DoorClient
 from orchestrator.open_run.admission.messages import Terms
-from orchestrator.open_run.contributor.cards import equal_share, own_share, usable_cards, with_card
+from orchestrator.open_run.contributor.cards import Share, equal_share, own_share, start_cards, usable_cards, with_card
 from orchestrator.open_run.contributor.display import Standing
 from orchestrator.open_run.contributor.door_queue import RETRY_S, DoorQueue
-from orchestrator.open_run.contributor.minimums import Machine, contributor_config, costs, fitting_settings, shortfalls
-from orchestrator.open_run.contributor.system import ContributorSystem
+from orchestrator.open_run.contributor.minimums import (
+    Machine,
+    contributor_config,
+    costs,
+    fitting_settings,
+    measure,
+    shortfalls,
+)
 from orchestrator.open_run.migrations.contributor_folders import take_over_former_folders
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.last_join import remember_join, remembered_settings
 from orchestrator.run.joining.role import RunEnded, StartOverError
+from orchestrator.run.joining.system import RunningSystem
 from orchestrator.run.joining.ticket_config import REPORTS
 from orchestrator.run.joining.ticket_holder import joined_site
-from orchestrator.run.participants.tickets import Ticket
+from tessera.process_system import ProcessSystem
 
 NEWS_S = 15.0
 """The seconds between two requests to a door while this machine works."""
@@ -330,3 +339,44 @@ def _delete_earlier_starts(folder: Path, ticket: Ticket, start: str, last_start:
         if MachineName.parse(participant.name) is not None and not is_current:
             shutil.rmtree(participant, ignore_errors=True)
     take_over_former_folders(folder, ticket, start)
+
+
+# What a contributor's role needs of its machine, beyond what every role does. Simulations hand in their own.
+
+PAGE_ANSWER_S = 15.0
+
+
+class ContributorSystem(RunningSystem):
+    """A machine that contributes to an open run. Its methods raise ValueError and OSError."""
+
+    def has_finished(self, page: str, run_id: str) -> bool:
+        """Return whether the public page at a URL says, within `PAGE_ANSWER_S`, that this run has finished."""
+        from orchestrator.open_run.public_page.health import read_summary
+
+        if not page.startswith(("https://", "http://")):
+            return False
+        is_finished = threading.Event()
+
+        def read() -> None:
+            with contextlib.suppress(ValueError):
+                summary = read_summary(page)
+                if (summary.run_id, summary.state) == (run_id, "finished"):
+                    is_finished.set()
+
+        # A store waits minutes for a silent server, and the door may be back long before.
+        reader = threading.Thread(target=read, name="the run's page", daemon=True)
+        reader.start()
+        reader.join(PAGE_ANSWER_S)
+        return is_finished.is_set()
+
+    def measure(self, config: RunConfig, up_mbps: float) -> Machine:
+        """Measure its device and its memory, for the minimums of an open run."""
+        return measure(config, up_mbps)
+
+    def start_cards(self, folder: Path, cards: Sequence[int], share: Share, arguments: Sequence[str]) -> None:
+        """Keep the first of these cards, and start a command for each other one."""
+        start_cards(folder, cards, share, arguments)
+
+
+class ContributorMachine(ProcessSystem, ContributorSystem):
+    """The real one, of `tessera join` with a public line."""

@@ -5,11 +5,14 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 
+import grpc
 import ray
+from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 from actors.interface.errors import CannotStartError, DiedAtStartError, reason
+from actors.interface.shard_needs import ShardNeeds
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.base import RunEvent
@@ -18,11 +21,10 @@ from actors.run_events.nodes import RunningSmaller
 from actors.run_events.run_end import RESTART
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.cluster.machines import Machine, describe, machines
+from orchestrator.run.cluster.machines import NODE_ID, Machine, describe, machines, reserve
 from orchestrator.run.cluster.memory_check import RecomputingNeededError
 from orchestrator.run.control.driver_note import DriverNote
 from orchestrator.run.control.run_connection import RunConnection
-from orchestrator.run.elastic.demand import Demand
 from orchestrator.run.elastic.growth import Growth
 from orchestrator.run.elastic.newcomers import Newcomers
 from orchestrator.run.elastic.observation import (
@@ -41,7 +43,6 @@ from orchestrator.run.elastic.observation import (
 )
 from orchestrator.run.elastic.recovery import ENDED, Recovery
 from orchestrator.run.elastic.restart import fitted
-from orchestrator.run.elastic.silence import SilentNodes
 from orchestrator.run.ending.errors import (
     LaunchFailedError,
     RestartNeededError,
@@ -95,7 +96,7 @@ class Supervisor:
         self._needs = participant_spec(config, "", None, 0).needs
         self._growth = Growth(layout, config.train.num_microbatches)
         self._demand = Demand(self._needs)
-        self._silent_nodes = SilentNodes()
+        self._silent_nodes = _SilentNodes()
         self._machines: list[Machine] = []
         self._looked_at = 0.0
         self._lacking = (0, 0.0)
@@ -294,3 +295,81 @@ def _state(polled: PolledParticipant, now: float) -> ParticipantState:
         end_reason=polled.end_reason,
         is_at_fault=answer is not None and answer.is_at_fault,
     )
+
+
+# Tells Ray's autoscaler how many further participants a run wants.
+#
+# `request_resources` would replace the requests of other jobs, and would keep nodes running after this driver's death.
+# Placement groups that wait do neither.
+
+MAX_GROUPS = 64
+"""The most participants that are asked for at a time. Ray tries each waiting group again and again."""
+
+
+class Demand:
+    """One waiting placement group for each participant that has no room. `needs` are those of one participant."""
+
+    def __init__(self, needs: ShardNeeds) -> None:
+        self._needs = needs
+        self._groups: list[PlacementGroup] = []
+        self._nodes: frozenset[str] = frozenset()
+
+    def set(self, participants: int, nodes: Collection[str]) -> None:
+        """Ask for room beside these nodes. A group on one of them could take the room of a participant that restarts.
+
+        A group that Ray has placed on a new node gives that room back here.
+        """
+        if frozenset(nodes) != self._nodes:
+            self._shrink(0)
+            self._nodes = frozenset(nodes)
+        self._shrink(participants)
+        elsewhere = {NODE_ID: f"!in({','.join(sorted(self._nodes))})"}
+        while len(self._groups) < min(participants, MAX_GROUPS):
+            self._groups.append(reserve(self._needs, elsewhere))
+
+    def clear(self) -> None:
+        """Ask for nothing."""
+        self._shrink(0)
+
+    def _shrink(self, count: int) -> None:
+        while len(self._groups) > count:
+            with contextlib.suppress(ray.exceptions.RayError):
+                remove_placement_group(self._groups.pop())
+
+
+# Tells a silent node from a busy participant, so that gossip can give up on the first within about two seconds.
+#
+# Gossip alone has to allow for a process that pauses. The raylet is another process, so its silence is the node's.
+
+ANSWER_S = 1.0
+HEALTH_CHECK = "/grpc.health.v1.Health/Check"
+"""What Ray's head calls, too. Any answer counts, also a refusal."""
+
+
+class _SilentNodes:
+    """Asks the raylets of suspected nodes, in the background."""
+
+    def __init__(self) -> None:
+        self._asked: set[str] = set()
+        self._silent: set[str] = set()
+
+    def among(self, suspected: Mapping[str, str]) -> set[str]:
+        """Return the nodes whose raylet has not answered the last question. `suspected`: id -> the raylet's address."""
+        self._silent.intersection_update(suspected)
+        for node in suspected.keys() - self._asked:
+            self._asked.add(node)
+            threading.Thread(target=self._ask, args=(node, suspected[node]), name="ask-raylet", daemon=True).start()
+        return set(self._silent)
+
+    def _ask(self, node: str, address: str) -> None:
+        status = grpc.StatusCode.OK
+        with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+            try:
+                channel.unary_unary(HEALTH_CHECK)(b"", timeout=ANSWER_S)
+            except grpc.RpcError as error:
+                status = error.code()
+        if status == grpc.StatusCode.DEADLINE_EXCEEDED:
+            self._silent.add(node)
+        else:
+            self._silent.discard(node)
+        self._asked.discard(node)

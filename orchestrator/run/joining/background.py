@@ -18,11 +18,11 @@ from rich.console import Console
 
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, Allowance
 from actors.participant.storage.state_dir import NOTICE, joined_folder
+from orchestrator.config.pasted_ticket import with_clean_ticket
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.ticket_file import without_secret
 from orchestrator.run.local.join_lock import own_folders, running_join
-from orchestrator.run.participants.pasted_ticket import with_clean_ticket
 from orchestrator.run.participants.secret_arguments import conceal
 from orchestrator.telemetry.sinks.wandb_sink import end_service
 

@@ -18,6 +18,7 @@ from rich.console import Console
 from actors.interface.config import MeshConfig
 from checkpoint.storage.folder_watch import FolderWatch
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.run.doctor.checkup import check_before_hosting, check_before_joining, show_connection
 from orchestrator.run.doctor.greeting import Greeter, check_reachable
 from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN
@@ -25,7 +26,6 @@ from orchestrator.run.joining.clock import CLOCK, Clock, repeating
 from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.ticket_config import advertised, greeter, joining_config, known_addresses
 from orchestrator.run.local.shared_home import Place
-from orchestrator.run.participants.tickets import Ticket
 
 
 class Run(Protocol):

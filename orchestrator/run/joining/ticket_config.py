@@ -41,6 +41,7 @@ from orchestrator.config.loading import load, plain_values
 from orchestrator.config.paths import OF_A_RUN, check_places, with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sources import from_arguments
+from orchestrator.config.tickets import Ticket
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.migrations.setting_names import NEW_NAMES
 from orchestrator.run.doctor.greeting import Greeter
@@ -48,7 +49,6 @@ from orchestrator.run.doctor.reachability import reachable
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL, names_s3
 from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, shared_meaning, with_own_source
-from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.preparation.resolve import resolve_data
 from orchestrator.telemetry.report_folders import JOINED_REPORTS
 from sharding.generic.version import installed_version, requirement

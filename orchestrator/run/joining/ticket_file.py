@@ -8,9 +8,9 @@ from pathlib import Path
 
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.pasted_ticket import MAX_PASTED, PREFIX, packed_tickets, tickets_in
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.participants.pasted_ticket import MAX_PASTED, PREFIX, packed_tickets, tickets_in
-from orchestrator.run.participants.tickets import Ticket
+from orchestrator.config.tickets import Ticket
 
 TICKET_FILE = "--ticket-file"
 

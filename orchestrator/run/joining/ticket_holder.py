@@ -9,13 +9,13 @@ from functools import partial
 
 from actors.limits.allowance import Allowance
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.last_join import remember_join
 from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import RunningSystem
 from orchestrator.run.joining.ticket_config import WHAT_IS_SENT, greeter, prepare, with_corpus_if_there
 from orchestrator.run.participants.guest_store import with_store_if_there
-from orchestrator.run.participants.tickets import Ticket
 
 
 class TicketHolder:

@@ -9,6 +9,7 @@ from enum import StrEnum
 from rich.console import Console
 
 from actors.participant.storage.state_dir import joined_folder
+from orchestrator.config.tickets import Ticket
 from orchestrator.run.joining.background import (
     Waiting,
     service_unit,
@@ -18,7 +19,6 @@ from orchestrator.run.joining.runner import join_checked
 from orchestrator.run.joining.system import RunningSystem
 from orchestrator.run.joining.ticket_config import is_renewed, joining_config, prepare
 from orchestrator.run.joining.ticket_holder import TicketHolder
-from orchestrator.run.participants.tickets import Ticket
 
 
 class LaunchMode(StrEnum):

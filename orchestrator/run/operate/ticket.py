@@ -21,15 +21,14 @@ from checkpoint.storage.user_folders import absolute_path
 from orchestrator.artifacts.trustee.sealed_run import readers
 from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.tickets import HOSTED, Settings, Ticket, reachable_addresses
 from orchestrator.environment.installation.install_line import install_command
 from orchestrator.run.control.run_connection import connect, is_other_owner, load_owner
 from orchestrator.run.participants.guest_store import shared_service, store_settings
-from orchestrator.run.participants.names import participant_names
-from orchestrator.run.participants.people import checked_person, free_name, person_group
+from orchestrator.run.participants.names import checked_person, free_name, participant_names, person_group
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.secret_arguments import STANDARD_INPUT
 from orchestrator.run.participants.site_shares import site_group
-from orchestrator.run.participants.tickets import HOSTED, Settings, Ticket, reachable_addresses
 
 ANSWER_S = 10.0
 MAX_MACHINES = 64

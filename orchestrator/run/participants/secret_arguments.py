@@ -13,7 +13,7 @@ import re
 import sys
 from collections.abc import Sequence
 
-from orchestrator.run.participants.pasted_ticket import MAX_PASTED, packed_tickets, tickets_in, version_in
+from orchestrator.config.pasted_ticket import MAX_PASTED, packed_tickets, tickets_in, version_in
 
 HIDDEN = "TESSERA_HIDDEN_ARGUMENTS"
 """The variable with the arguments that follow the visible ones, as JSON."""

@@ -19,11 +19,11 @@ from actors.transport.security.identity import CERTIFICATE_ERRORS, authority_id,
 from actors.transport.security.vouchers import Voucher
 from orchestrator.config.roster import ROSTER, Roster, RunData, authorities_in, site_roster, unreadable
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import check_dates
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.addresses import checked_addresses, configured_address, invited_address
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.specs import initial_participants, participant_spec
-from orchestrator.run.participants.tickets import check_dates
 from orchestrator.telemetry.ledger.genesis import Genesis
 
 

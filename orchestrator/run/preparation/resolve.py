@@ -56,7 +56,6 @@ from orchestrator.run.preparation.data_summary import beginning, data_lines, ove
 from orchestrator.run.preparation.left_out import with_former_data, with_left_out
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
-from orchestrator.run.preparation.replaced_settings import replaced_settings, unused_with_data
 from orchestrator.run.preparation.separator import with_found_separator, with_separator
 from orchestrator.run.preparation.start_notes import (
     export_lines,
@@ -64,7 +63,7 @@ from orchestrator.run.preparation.start_notes import (
     round_notes,
     settings_that_methods_ignore,
 )
-from orchestrator.run.preparation.unused_settings import is_of_run, unused_settings
+from orchestrator.run.preparation.unused_settings import is_of_run, replaced_settings, unused_settings, unused_with_data
 from orchestrator.run.slurm.job import slurm_run_id
 from sharding.codecs.narrow_boundaries import model_boundaries
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.arguments import argument_parser
+from orchestrator.cli.main import argument_parser
 from orchestrator.cli.overview import subcommands
 from tests.shape.extensions import EXTENSIONS
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.cli.arguments import argument_parser, parse_arguments
+from orchestrator.cli.main import argument_parser, parse_arguments
 from orchestrator.cli.overview import subcommands
 from orchestrator.environment.output.console import PlainConsole
 

@@ -14,8 +14,7 @@ import pytest
 from ray.exceptions import RayTaskError
 
 from orchestrator.artifacts import checkpoint_list as checkpoints
-from orchestrator.cli.arguments import argument_parser
-from orchestrator.cli.main import main
+from orchestrator.cli.main import argument_parser, main
 from orchestrator.cli.overview import subcommands
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run import driver

@@ -26,11 +26,11 @@ from orchestrator.club.formats.notice import Application
 from orchestrator.club.formats.versions import VersionState
 from orchestrator.club.versions.starts import Gathering
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.tickets import Ticket
 from orchestrator.config.validation import validated
 from orchestrator.planning.offers import Offer
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
-from orchestrator.run.participants.people import person_group
-from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.participants.names import person_group
 from tests.releases.clubs import site_folder
 
 
@@ -67,7 +67,7 @@ def printed(finished, capsys):
 
 def days_later(days):
     later = Mock(now=lambda zone: datetime.now(UTC) + timedelta(days=days))
-    tickets = patch("orchestrator.run.participants.tickets.datetime", later)
+    tickets = patch("orchestrator.config.tickets.datetime", later)
     return tickets, patch("orchestrator.run.joining.ticket_config.datetime", later)
 
 

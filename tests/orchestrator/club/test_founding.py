@@ -17,10 +17,10 @@ from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.founding.declarations import Declaration, read_mailed
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.tickets import Ticket
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.run.joining import slurm_seats
 from orchestrator.run.local.join_lock import only_join
-from orchestrator.run.participants.tickets import Ticket
 from tests.orchestrator.club.labs import CARDS, CPU, FOUNDING, TWO_RANKS, Labs, code_in, is_ready, write_plans
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from orchestrator.run.features import catching_up
+from orchestrator.run.features import choice
 from orchestrator.run.features.feature import DriverContext
 from orchestrator.run.participants import report
 from orchestrator.run.participants.report import ReportOpener
@@ -30,7 +30,7 @@ def written_on(node, run):
 @pytest.mark.parametrize("answer_bytes", [1, report.MAX_ANSWER_BYTES])
 def test_the_report_and_the_page_get_what_two_nodes_have_written(run, tmp_path, monkeypatch, answer_bytes):
     monkeypatch.setattr(report, "MAX_ANSWER_BYTES", answer_bytes)
-    monkeypatch.setattr(catching_up, "answers_in_time", lambda answers, seconds: answers)
+    monkeypatch.setattr(choice, "answers_in_time", lambda answers, seconds: answers)
     nodes = [tmp_path / name for name in ("of an earlier start", "second", "first", "idle")]
     with written_on(nodes[0], run):
         run.train(12)
@@ -48,9 +48,7 @@ def test_the_report_and_the_page_get_what_two_nodes_have_written(run, tmp_path, 
 
     telemetry = openers[0]()
     telemetry.begin(run.genesis)
-    catching_up.CatchingUp(DriverContext(run.config, run.report, telemetry, print, participants)).begin(
-        run.config, None
-    )
+    choice.CatchingUp(DriverContext(run.config, run.report, telemetry, print, participants)).begin(run.config, None)
     assert telemetry.newest.commit == 7
     telemetry.finish("stopped")
     assert [proven.decision.slot for proven in Ledger(run.report)] == list(range(1, 10))

@@ -21,14 +21,14 @@ from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
 from checkpoint.storage.s3 import S3Service
 from orchestrator.config.loading import as_yaml, config_hash
+from orchestrator.config.pasted_ticket import PREFIX
 from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.guest_store import shared_service
-from orchestrator.run.participants.pasted_ticket import PREFIX
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.site_tickets import checked_roster, site_genesis, site_specs
-from orchestrator.run.participants.tickets import Ticket
 from tests.orchestrator.config.resolved import load_resolved
 
 GIVEN = [

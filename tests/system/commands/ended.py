@@ -8,8 +8,7 @@ import subprocess
 import sys
 
 from benchmarks.testbed.loopback_club import loopback_club
-from orchestrator.cli.arguments import argument_parser
-from orchestrator.cli.main import main
+from orchestrator.cli.main import argument_parser, main
 from orchestrator.cli.overview import subcommands
 
 STOPPED = 130

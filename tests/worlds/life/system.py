@@ -19,6 +19,7 @@ from orchestrator.club.network.asking import Network, Result
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.club.system import CommandSystem
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.tickets import Ticket
 from orchestrator.planning.offers import Offer
 from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.ending.errors import EXIT_CODES
@@ -27,7 +28,6 @@ from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run
 from orchestrator.run.joining.ticket_config import joining_config
 from orchestrator.run.local.shared_home import Place
-from orchestrator.run.participants.tickets import Ticket
 from tests.worlds.life.driver import SimulatedRun
 from tests.worlds.life.machine import Machine
 from tests.worlds.life.machine_world import MachineWorld

@@ -25,7 +25,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.output.console import PlainConsole
-from orchestrator.inference.answering.own_vocabulary import own_vocabulary
+from orchestrator.inference.answering.run_gateway import own_vocabulary
 from orchestrator.inference.evaluation.harness import HarnessModel
 from orchestrator.inference.gateway.vocabulary import Vocabulary
 from orchestrator.run.checkpoints.held_out import save_held_out

@@ -8,10 +8,9 @@ import zlib
 
 import pytest
 
-from orchestrator.cli.arguments import parse_arguments
-from orchestrator.cli.main import main
+from orchestrator.cli.main import main, parse_arguments
+from orchestrator.config.pasted_ticket import with_clean_ticket, wrapped
 from orchestrator.run.joining.background import service_unit
-from orchestrator.run.participants.pasted_ticket import with_clean_ticket, wrapped
 
 TICKETS = [wrapped(zlib.compress(random.Random(size).randbytes(size))) for size in range(1000, 1012)]
 PASTED = {

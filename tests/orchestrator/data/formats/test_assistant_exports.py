@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
-from orchestrator.data.formats import unpacking
+from orchestrator.data.formats import formats
 from orchestrator.data.rows import conversations
 from orchestrator.data.rows.pairs import PAIR_FIELD
 from tests.orchestrator.data.corpus.exports import PICTURE, chatgpt, gpt, open_webui
@@ -107,7 +107,7 @@ def test_other_ratings_give_other_tokens(tmp_path, learned):
 
 
 def test_an_archive_that_grows_too_much_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(unpacking, "FREE_BYTES", 1000)
+    monkeypatch.setattr(formats, "FREE_BYTES", 1000)
     chats = [chatgpt(gpt("user", "a" * 10**6))]
     assert "which is the limit" in refusal(write(tmp_path / "a.zip", zipped({"conversations.json": chats})))
 

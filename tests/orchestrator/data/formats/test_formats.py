@@ -27,8 +27,7 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats import formats
-from orchestrator.data.formats.formats import ARCHIVE, FORMATS, Format
-from orchestrator.data.formats.unpacking import DECOMPRESSORS
+from orchestrator.data.formats.formats import ARCHIVE, DECOMPRESSORS, FORMATS, Format
 
 ROWS = b'{"text": "one"}\n{"text": "two"}\n'
 ZSTANDARD = bytes.fromhex("28b52ffd04580900746f77c3bc72666c650a")

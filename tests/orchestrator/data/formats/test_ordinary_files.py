@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.data.errors import DataError
-from orchestrator.data.formats import formats, json_rows, tables, unpacking
+from orchestrator.data.formats import formats, json_rows, tables
 from orchestrator.data.formats.reading import Reading
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.rows import conversations
@@ -245,7 +245,7 @@ def test_rows_and_compressed_files_have_limits(read, monkeypatch):
         monkeypatch.setattr(module, "MAX_ROW_BYTES", 1000)
     monkeypatch.setattr(json_rows, "BLOCK_BYTES", 100)
     monkeypatch.setattr(json_rows, "_SMALL_OBJECT", 200)
-    monkeypatch.setattr(unpacking, "FREE_BYTES", 2**20)
+    monkeypatch.setattr(formats, "FREE_BYTES", 2**20)
     monkeypatch.setattr(conversations, "MAX_CONVERSATION_BYTES", 500)
     row = json.dumps({"text": "a" * 2000})
     for name, content in {"a.jsonl": row, "a.json": f"[{row}]", "a.csv": 'text\n"' + "a\n" * 1000}.items():

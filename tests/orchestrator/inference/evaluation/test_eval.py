@@ -20,8 +20,7 @@ from orchestrator.artifacts.export import saved_model
 from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.generation import load_model
 from orchestrator.artifacts.trustee.key_folder import KeyFolder
-from orchestrator.cli.arguments import parse_arguments
-from orchestrator.cli.main import main
+from orchestrator.cli.main import main, parse_arguments
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.inference.evaluation.grants import read_grant

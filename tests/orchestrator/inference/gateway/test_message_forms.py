@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orchestrator.inference.gateway.message_forms import forms
+from orchestrator.inference.gateway.conversations import forms
 
 
 def test_the_results_of_parallel_calls_stay_apart_in_every_form():

@@ -16,21 +16,21 @@ from actors.transport.security.identity import Identity, Owner
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.tickets import Ticket
 from orchestrator.environment.installation.versions import VERSION
 from orchestrator.open_run.admission import client as client_module
 from orchestrator.open_run.admission import port
 from orchestrator.open_run.admission.accounts import account_check
-from orchestrator.open_run.admission.capacity import room
 from orchestrator.open_run.admission.client import DoorClient, NoDoorError
 from orchestrator.open_run.admission.door import account_id
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.link_readings import RECENT_S, LinkReadings
 from orchestrator.open_run.admission.messages import MAX_PADDING, read_request
+from orchestrator.open_run.admission.seating import room
 from orchestrator.open_run.admission.service import DoorService, contributors_settings
 from orchestrator.open_run.contributor.account import own_account
 from orchestrator.run.participants.invitations import write_invitation
-from orchestrator.run.participants.tickets import Ticket
 from tests.ports import free_ports
 
 OPEN = ["run_id=lab", "layout.stages=2", "layout.max_model_share=1", "layout.reserved_stages=[-1]"]

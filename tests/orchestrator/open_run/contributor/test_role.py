@@ -28,8 +28,7 @@ from orchestrator.open_run.contributor import minimums
 from orchestrator.open_run.contributor.account import own_account
 from orchestrator.open_run.contributor.display import Standing
 from orchestrator.open_run.contributor.door_queue import DoorQueue
-from orchestrator.open_run.contributor.role import MAX_FAILURES
-from orchestrator.open_run.contributor.system import ContributorMachine
+from orchestrator.open_run.contributor.role import MAX_FAILURES, ContributorMachine
 from orchestrator.run.joining.background import AS_SERVICE, STARTED_AGAIN, Waiting
 from orchestrator.run.joining.clock import Clock
 from orchestrator.run.joining.last_join import last_join, remember_join
@@ -235,7 +234,7 @@ def test_a_silent_page_does_not_keep_a_machine_from_the_door(monkeypatch):
         return SimpleNamespace(run_id="lab", state="finished")
 
     monkeypatch.setattr("orchestrator.open_run.public_page.health.read_summary", read_summary)
-    monkeypatch.setattr("orchestrator.open_run.contributor.system.PAGE_ANSWER_S", 0.01)
+    monkeypatch.setattr("orchestrator.open_run.contributor.role.PAGE_ANSWER_S", 0.01)
     assert not Home().has_finished("https://lab.example/", "lab")
     answers.set()
 

@@ -20,10 +20,9 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import as_settings, as_yaml, load
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.open_run.demo import janitor, open_demo
-from orchestrator.open_run.demo.comparison import Traffic, comparison, exact_traffic
 from orchestrator.open_run.demo.config import CONFIG, exact_control, load_open_demo
 from orchestrator.open_run.demo.machines import Lab, Machine, free_ports
-from orchestrator.open_run.demo.page_server import served
+from orchestrator.open_run.demo.open_demo import Traffic, comparison, exact_traffic, served
 from orchestrator.open_run.public_page.summary import Joining, Row, Stage, Summary
 
 SLEEP = "import time; time.sleep(600)"

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from orchestrator.open_run.public_page import html
-from orchestrator.open_run.public_page.lab_texts import plain, summary_of, with_links
+from orchestrator.open_run.public_page.html import plain, summary_of, with_links
 
 
 @pytest.mark.parametrize(

@@ -18,9 +18,9 @@ from orchestrator.club.folder.lab_seats import idle_before_run
 from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
 from orchestrator.club.operate.host_arguments import arguments_in
 from orchestrator.club.operate.hosting import host_command
+from orchestrator.config.tickets import Ticket
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
-from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.slurm.common_start import Hold, IdleRule, Requeue, Wait
 from orchestrator.run.slurm.idle_watch import IdleState
 from orchestrator.telemetry.format.states import ABSENT

@@ -22,15 +22,15 @@ from actors.transport.security.vouchers import Voucher
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.s3 import S3Service
 from checkpoint.storage.user_folders import checked_name
-from orchestrator.config.roster import RunData
-from orchestrator.config.run_config import ConfigError
-from orchestrator.run.participants.pasted_ticket import (
+from orchestrator.config.pasted_ticket import (
     MAX_CHARACTERS,
     PREFIX,
     packed_tickets,
     version_in,
     wrapped,
 )
+from orchestrator.config.roster import RunData
+from orchestrator.config.run_config import ConfigError
 
 MAX_ADDRESSES = 8
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
