@@ -12,7 +12,7 @@ from actors.inference.serving.requests import Finish, Update
 from orchestrator.inference.gateway.answers import pieces_of, requests_of
 from orchestrator.inference.gateway.bodies import ChatBody, CompletionBody, read_body
 from orchestrator.inference.gateway.errors import ApiError
-from orchestrator.inference.gateway.replies import chat_logprobs
+from orchestrator.inference.gateway.logprobs import chat_logprobs
 from orchestrator.inference.gateway.schemas import grammar_of
 from sharding.generation import grammars
 from sharding.generation.grammars import Constraint, Grammars, grammar_tokenizer
