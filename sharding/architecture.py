@@ -222,6 +222,11 @@ class Architecture:
         return str(self.config.get("model_type"))
 
     @property
+    def class_name(self) -> str:
+        """The name of transformers' module, for messages."""
+        return str(next(iter(self.config.get("architectures") or ()), self.model_type))
+
+    @property
     def has_router(self) -> bool:
         """Whether it is a mixture of experts."""
         return any(one.role is Role.ROUTER for kind in self.kinds for one in kind.tensors)

@@ -22,12 +22,12 @@ PresetName = Literal["tiny-1.5m", "small-6m", "10m", "50m", "125m", "350m", "1b"
 
 @dataclass(frozen=True)
 class ModelSettings:
-    """A Llama-family decoder. Values not given come from the preset, or from the pretrained model."""
+    """The model. Values not given come from the preset, from the pretrained model, or from `config`."""
 
     preset: PresetName = "tiny-1.5m"
     """Named model size. The settings below start from it."""
     vocab_size: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
-    """Number of token ids of a new model. 0: that of the tokenizer."""
+    """Number of token ids of a new model. 0: that of the tokenizer. With `config`, the default is its number."""
     hidden_size: Annotated[int, Interval(ge=1, le=1_000_000)] = 128
     """Size of the residual stream, D."""
     num_layers: Annotated[int, Interval(ge=1, le=1_000)] = 8
@@ -49,7 +49,7 @@ class ModelSettings:
     """Start from this causal language model: a name on the Hugging Face Hub, or a folder with safetensors. It decides
     the sizes, and is the default of `data.tokenizer`. Empty: random values."""
     revision: str = ""
-    """Branch, tag or commit of `pretrained` on the Hub. Empty: `main`."""
+    """Branch, tag or commit of `pretrained` or `config` on the Hub. Empty: `main`."""
     lora_rank: Annotated[int, Interval(ge=0, le=4096)] = 0
     """Freeze the pretrained weights, and train LoRA adapters of this rank. 0: train all weights."""
     lora_alpha: Annotated[float, Interval(gt=0, le=100_000)] = 8.0
@@ -105,6 +105,9 @@ class ModelSettings:
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """The token id at which `mask_documents` divides a text, and generation ends. -1: the token in which the documents
     end."""
+    config: str = ""
+    """Train this architecture of transformers from random values: a config.json, a model's folder, or a name on the
+    Hub. It decides the sizes, and its tokenizer, if it has one, is the default of `data.tokenizer`."""
 
     @property
     def head_size(self) -> int:
@@ -200,6 +203,11 @@ class ModelConfig(CustomLayerFacts, PretrainedFacts, ModelSettings):
     def is_pretrained(self) -> bool:
         """Whether the run starts from a pretrained model. A machine that does not have it knows only its hash."""
         return bool(self.pretrained or self.pretrained_hash)
+
+    @property
+    def is_new_architecture(self) -> bool:
+        """Whether transformers' modules start from random values. A machine that joins has only their description."""
+        return bool(self.config or (self.architecture and not self.is_pretrained))
 
 
 NO_OWN_BLOCK: dict[str, Any] = {name: one for name, one in vars(ModelConfig()).items() if name.startswith("block")}

@@ -131,10 +131,15 @@ def _check_recipe(config: RunConfig) -> None:
     for key, is_set in (("model.mask_documents", model.mask_documents), ("train.z_loss", config.train.z_loss)):
         if is_set and config.train.objective != "next-token":
             raise ConfigError(f"{key} is for train.objective=next-token. Leave it out.")
+    if model.mask_documents and model.generic and not model.generic.can_pack:
+        raise ConfigError(
+            f"model.mask_documents needs layers that keep the texts of a row apart, and those of "
+            f"{model.generic.class_name} do not. Leave it out."
+        )
     other = f"the block {model.block!r}" if model.block else "transformers' modules"
     measures = config.train.attention_logit_every
     for key, is_set in (("model.mask_documents", model.mask_documents), ("train.attention_logit_every", measures)):
-        if is_set and (model.block or model.generic):
+        if is_set and (model.block or (model.generic and key != "model.mask_documents")):
             raise ConfigError(f"{key} needs the built-in decoder, and this model has {other}. Leave it out.")
 
 

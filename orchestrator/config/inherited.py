@@ -17,6 +17,7 @@ _RANKS = ("local.tensor_shares", "local.sequence_parallel")
 BELONG_TO = {
     "model.preset": _MODEL,
     "model.pretrained": _MODEL,
+    "model.config": _MODEL,
     "model.adapter": _MODEL,
     "model.block": ("model.block_options",),
     "model.num_layers": ("layout.layers_per_stage",),

@@ -34,6 +34,7 @@ from orchestrator.config.given import (
 )
 from orchestrator.config.inherited import as_written, plain_settings
 from orchestrator.config.job_files import upload_warnings
+from orchestrator.config.new_architecture import with_architecture
 from orchestrator.config.option_values import needs_quotes
 from orchestrator.config.pretrained import check_generic, with_pretrained
 from orchestrator.config.resolution import check_decided, check_filled, is_auto, resolved, resolved_early, values_by_key
@@ -239,7 +240,8 @@ def _composed(given: Given) -> RunConfig:
     if (continued := with_adapter(config, given)) is not given:
         given = continued
         config = typed(sizes | continued)
-    config = _with_default_length(with_stretched_positions(with_pretrained(config, given), given), given)
+    with_model = with_architecture if config.model.is_new_architecture else with_pretrained
+    config = _with_default_length(with_stretched_positions(with_model(config, given), given), given)
     if (roster := invited_roster(config)) and has_former_defaults(roster.version):
         former = former_defaults(config.model, config.mesh.profile, given)
         if former.keys() - given.keys():
@@ -378,6 +380,8 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
         del shared["model"][key.removeprefix("model.")]
     if config.model.pretrained_hash:  # sites may have the same files anywhere
         del shared["model"]["pretrained"], shared["model"]["revision"], shared["model"]["adapter"]
+    elif config.model.architecture:  # it has the config's content
+        shared["model"] |= {"config": "", "revision": ""}
     if config.data.fingerprint:  # it says all that matters, so sites may have their corpus and tokenizer anywhere
         shared["data"] = {"fingerprint": config.data.fingerprint}
     else:

@@ -73,6 +73,9 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             config.model,
             pretrained=_absolute_model(config.model.pretrained),
             adapter=_absolute_model(config.model.adapter),
+            config=str(absolute_path(config.model.config, "model.config"))
+            if os.path.exists(os.path.expanduser(config.model.config))
+            else config.model.config,
         ),
         data=dataclasses.replace(
             data.with_sources(lambda one: _absolute_corpus(one.source)),

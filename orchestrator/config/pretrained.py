@@ -56,7 +56,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
             given = given | {key: value}
     defaults = schedule_defaults(config, given) | {"codec.ratio": float(UNCALIBRATED_RATIO)}
     if described := decided.get("model.architecture"):
-        defaults |= _generic_defaults(described, model)
+        defaults |= generic_defaults(described, model)
     elif model.rope_scaling in FROM_A_LENGTH:
         defaults["model.rope_original_positions"] = decided["model.max_positions"]
     if tokenizer and ("data.tokenizer" not in given or config.data.tokenizer == model.pretrained):
@@ -67,7 +67,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     return typed(chosen)
 
 
-def _generic_defaults(described: str, model: ModelConfig) -> Given:
+def generic_defaults(described: str, model: ModelConfig) -> Given:
     """Return the defaults that depend on a model's layers. Raises ConfigError for settings that they would ignore."""
     for name, usual in vars(ModelConfig()).items():
         if name.startswith(OWN_DECODER) and getattr(model, name) != usual:
@@ -84,8 +84,8 @@ def _generic_defaults(described: str, model: ModelConfig) -> Given:
 
 def check_generic(model: ModelConfig) -> None:
     """Raise ConfigError unless this machine can compute a model that needs transformers."""
-    if (model.architecture or model.implementation != "auto") and not model.is_pretrained:
-        raise ConfigError("model.implementation needs model.pretrained: a new model has Tessera's built-in decoder.")
+    if model.implementation != "auto" and not (model.is_pretrained or model.architecture):
+        raise ConfigError("model.implementation needs model.pretrained. For a new model, set model.config.")
     try:
         if model.generic:
             check_transformers(model.transformers_version)
@@ -113,7 +113,7 @@ def check_pretrained(config: RunConfig) -> None:
     model = config.model
     length = config.train.seq_len
     for name in ("lora_rank", "revision", "tie_embeddings"):
-        if getattr(model, name) and not model.is_pretrained:
+        if getattr(model, name) and not model.is_pretrained and not (name == "revision" and model.architecture):
             raise ConfigError(f"model.{name} needs model.pretrained: a name on the Hub, or a model's folder.")
     _check_frozen(model)
     if model.trained_tokens and not model.lora_rank:

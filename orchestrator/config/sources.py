@@ -10,6 +10,8 @@ from orchestrator.config.given import MISSING, Given, from_argument
 from orchestrator.config.settings import config_fields, sections
 from orchestrator.config.written_values import NOTHING
 
+_MODELS = ("model.pretrained", "model.config")
+
 
 def merged(sources: Sequence[Mapping[str, Any]]) -> Given:
     """Return the settings of all sources, of which later ones win. As in omegaconf, `???` replaces no value."""
@@ -45,11 +47,11 @@ def displaced(sources: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -
         sources: as they are written.
         values: their merged settings, with references replaced.
     """
-    has_model = str(values.get("model.pretrained") or "").strip().lower() not in ("", *NOTHING)
+    models = {key for key in _MODELS if str(values.get(key) or "").strip().lower() not in ("", *NOTHING)}
     found: set[str] = set()
     for source in sources:
         named = {key for key, value in source.items() if value != MISSING}
-        if has_model and "model.pretrained" in named:
+        if models & named:
             found.add("model.preset")
         if "train.steps" in named and "train.epochs" not in named:
             found |= {"train.epochs", "train.auto_warmup", "train.auto_steps"}

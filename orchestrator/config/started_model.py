@@ -21,6 +21,7 @@ CHOSEN = (
     "dtype",
     "frozen",
     "pretrained",
+    "config",
     "lora_rank",
     "lora_alpha",
     "lora_dropout",

@@ -25,6 +25,7 @@ PATHS = frozenset(
             "data.validation",
             "data.replay",
             "model.adapter",
+            "model.config",
             "data.chat_template",
         ),
         *("local.offload_dir", "local.overrides[].offload_dir", "data.mix[].source"),

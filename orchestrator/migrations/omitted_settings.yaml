@@ -9,7 +9,7 @@ model: {
   block_options: {}, block_hash: "", block_sizes: [], block_flops: 0, block_activations: 0, frozen: model,
   published_4bit: "", lora_dropout: 0.0, trained_tokens: [], added_tokens: 0, adapter: "", adapter_hash: "",
   implementation: auto, architecture: "", layer_costs: [], transformers_version: "", published_format: "",
-  published_bytes: 0.0, mask_documents: false, separator_id: -1, subspace: 0, codec_ends: "",
+  published_bytes: 0.0, mask_documents: false, separator_id: -1, subspace: 0, codec_ends: "", config: "",
 }
 optimizer: {
   name: adamw, lr: 0.003, beta1: 0.9, beta2: 0.95, eps: 1.0e-08, weight_decay: 0.1, momentum: 0.0,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import threading
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -19,6 +20,7 @@ LEFT_OUT = ("auto_map", "custom_pipelines", "quantization_config", "transformers
 SPECIAL_FLOAT = "__float__"
 """JSON has no infinity, so transformers writes an object with this key."""
 RECORDED = ("output_attentions", "output_hidden_states", "output_router_logits")
+_ONE_THREAD = threading.RLock()
 
 
 class UnfitModelError(ValueError):
@@ -36,15 +38,18 @@ def library() -> Any:
 
 @contextmanager
 def quietly() -> Iterator[None]:
-    """Hide the library's advice, which is about calls that the user has not made."""
+    """Hide the library's advice, which is about calls that the user has not made.
+
+    Only one thread is inside at a time, because the library builds models with torch's global generator and type.
+    """
     logging = library().logging
-    level = logging.get_verbosity()
-    logging.set_verbosity(logging.CRITICAL)
-    try:
-        with warnings.catch_warnings(action="ignore"):
+    with _ONE_THREAD, warnings.catch_warnings(action="ignore"):
+        level = logging.get_verbosity()
+        logging.set_verbosity(logging.CRITICAL)
+        try:
             yield
-    finally:
-        logging.set_verbosity(level)
+        finally:
+            logging.set_verbosity(level)
 
 
 def plain_config(content: Any) -> Any:
@@ -72,7 +77,8 @@ def read_config(content: Mapping[str, Any]) -> Any:
     return known[kind].from_dict(known[kind]._decode_special_floats(plain_config(content)))
 
 
-def _model_class(config: Any) -> Any:
+def model_class(config: Any) -> Any:
+    """Return the class of the language model that transformers builds of a config. Raises UnfitModelError."""
     transformers = library()
     mappings = (transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, transformers.MODEL_FOR_CAUSAL_LM_MAPPING)
     classes = [mapping[type(config)] for mapping in mappings if type(config) in mapping]
@@ -88,7 +94,7 @@ def empty_model(content: Mapping[str, Any], dtype: torch.dtype = torch.float32) 
     """Return the whole model on the meta device, with its dropout off. Raises UnfitModelError."""
     with quietly():
         config = read_config(content)
-        kind = _model_class(config)
+        kind = model_class(config)
         with torch.device("meta"):
             return kind._from_config(config, dtype=dtype, experts_implementation="eager").eval()
 
@@ -119,7 +125,7 @@ def compute_buffers(model: Any, device: str) -> None:
         module._buffers[name] = torch.zeros(module._buffers[name].shape, dtype=module._buffers[name].dtype)
     for module in model.modules():
         module._is_hf_initialized = type(module) in (nn.Linear, nn.Embedding)  # skipping these saves most of the time
-    with torch.random.fork_rng(devices=[]), quietly():
+    with quietly(), torch.random.fork_rng(devices=[]):
         model.initialize_weights()
     for module, name in places:
         # Rotary positions that depend on the length register their buffer again, so it has to remain one.

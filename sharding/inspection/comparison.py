@@ -19,6 +19,7 @@ from torch.utils._pytree import tree_leaves
 from sharding.architecture import Role
 from sharding.config import ModelConfig
 from sharding.generic.cache import StageCache, has_only_attention
+from sharding.generic.initialization import Initializer
 from sharding.generic.library import UnfitModelError
 from sharding.inspection.description import Inspected
 from sharding.inspection.tensors import saved_tensors
@@ -85,6 +86,13 @@ class Comparison:
                 "can_roll_back": self._architecture.can_roll_back,
                 "takes_pieces": takes_pieces,
             }
+
+    def check_initial_values(self) -> None:
+        """Raise UnfitModelError unless transformers can initialise each tensor on its own."""
+        initializer = Initializer(self._architecture)
+        for stage in self._stages:
+            for name, parameter in stage.named_parameters():
+                initializer.value(name, parameter.shape, 0)
 
     def _check_lengths(self, wanted: Tensor) -> None:
         """Give the last token a far position, which stands for a long text. Raises UnfitModelError."""

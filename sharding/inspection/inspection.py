@@ -17,14 +17,15 @@ from sharding.inspection.description import Inspected
 from sharding.inspection.tiny_copy import first_line, tiny_copy
 
 
-def inspect_model(config: Mapping[str, Any], names: Collection[str] = ()) -> dict[str, Any]:
+def inspect_model(config: Mapping[str, Any], names: Collection[str] = (), *, is_new: bool = False) -> dict[str, Any]:
     """Return the values of `ModelConfig` for a model. Raises UnfitModelError with the reason why it cannot be used.
 
     Args:
         config: the content of its config.json.
         names: those of the tensors in its files. Without any, they are those that transformers would write.
+        is_new: whether transformers has to give each tensor its initial values.
     """
-    return dict(_inspected(json.dumps(config, sort_keys=True), frozenset(names)))
+    return dict(_inspected(json.dumps(config, sort_keys=True), frozenset(names), is_new))
 
 
 def checked_again(architecture: Architecture, version: str) -> Architecture:
@@ -41,11 +42,11 @@ def checked_again(architecture: Architecture, version: str) -> Architecture:
 
 
 @lru_cache(maxsize=8)
-def _inspected(text: str, names: frozenset[str]) -> dict[str, Any]:
+def _inspected(text: str, names: frozenset[str], is_new: bool) -> dict[str, Any]:
     config = json.loads(text)
     try:
         with quietly():
-            returns, behaviour = _compared(config)
+            returns, behaviour = _compared(config, is_new=is_new)
             inspected = Inspected(config, names, returns)
             architecture = replace(inspected.architecture, **behaviour)
             sizes = inspected.sizes()
@@ -61,7 +62,7 @@ def _inspected(text: str, names: frozenset[str]) -> dict[str, Any]:
     }
 
 
-def _compared(config: Mapping[str, Any]) -> tuple[int, dict[str, Any]]:
+def _compared(config: Mapping[str, Any], *, is_new: bool = False) -> tuple[int, dict[str, Any]]:
     try:
         copy = tiny_copy(config, 0)
     except ImportError:
@@ -71,6 +72,8 @@ def _compared(config: Mapping[str, Any]) -> tuple[int, dict[str, Any]]:
             _compared(json.loads(text.to_json_string()))
         raise
     comparison = Comparison(copy)
+    if is_new:
+        comparison.check_initial_values()
     try:
         return copy.returns, comparison.behaviour()
     except UnfitModelError:

@@ -1,8 +1,8 @@
-"""Chooses what computes a pretrained model. Imports torch only for a model that the built-in decoder does not have."""
+"""Chooses what computes a model. Imports torch only for a model that the built-in decoder does not have."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -32,6 +32,20 @@ def pretrained_settings(source: str, revision: str, implementation: str = "auto"
         return inspect_model(config, names) | quantization
     except (PretrainedError, MissingLibraryError) as error:
         raise PretrainedError(str(error)) from None
+    except ValueError as error:
+        raise PretrainedError(f"The model {source} cannot be used: {error}.") from None
+
+
+def new_model_settings(
+    source: str, content: Mapping[str, Any], vocab_size: int, pad_token_id: int | None
+) -> dict[str, Any]:
+    """Return the values of `ModelConfig` for a new model; see `new_config`. Raises ValueError."""
+    check_transformers()
+    from sharding.inspection.inspection import inspect_model
+    from sharding.inspection.new_model import new_config
+
+    try:
+        return inspect_model(new_config(content, vocab_size, pad_token_id), is_new=True)
     except ValueError as error:
         raise PretrainedError(f"The model {source} cannot be used: {error}.") from None
 

@@ -46,6 +46,7 @@ class GenericStage(StageModule):
         assert model.generic is not None
         self._architecture = architecture = model.generic
         self._own = spec.layers
+        self.separator = model.separator_id if model.mask_documents else None
         self._dtype = getattr(torch, DTYPES[model.dtype].torch_name)
         if device not in ("cpu", "meta"):
             keep_attention_fused()

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.generic.initialization import Initializer
 from sharding.model.learned_ends import both_ends
 from sharding.model.own_block import seeded_block
 from sharding.pretrained.adapters import Adapter
@@ -52,9 +53,16 @@ class InitialValues:
             and (given := self._adapter.value(self._model, name, shape)) is not None
         ):
             return _rounded(torch.from_numpy(given), self._model)
+        if self._model.is_new_architecture:
+            return _rounded(self._initializer.value(name, shape, _named_seed(self._seed, name)), self._model)
         if (source := self.source(name, shape)) is None:
             return initial_value(self._model, self._seed, name, shape)
         return _rounded(read_whole(source), self._model)
+
+    @cached_property
+    def _initializer(self) -> Initializer:
+        assert self._model.generic is not None
+        return Initializer(self._model.generic)
 
     @cached_property
     def _adapter(self) -> Adapter:

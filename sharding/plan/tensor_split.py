@@ -34,7 +34,10 @@ def check_tensor_parallel(model: ModelConfig, ranks: int) -> None:
     if model.block and ranks > 1:
         raise ValueError(f"the block {model.block!r} cannot be split over ranks: use data_parallel, or more stages.")
     if model.generic and ranks > 1:
-        raise ValueError("the layers of transformers cannot be split over ranks: use data_parallel, or more stages.")
+        raise ValueError(
+            f"the layers of transformers' {model.generic.class_name} cannot be split over ranks: use data_parallel, or "
+            "more stages."
+        )
     limits = {
         "num_heads": (model.num_heads, "query heads"),
         "intermediate_size": (model.intermediate_size, "feed-forward columns"),

@@ -160,6 +160,8 @@ def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, di
     if generation.get("max_length") == original.get("max_position_embeddings", 0):
         generation["max_length"] = saved.context  # `generate` would stop at the base model's length
     tokens["transformers_version"] = original.get("transformers_version") or TRANSFORMERS_VERSION
+    if model.is_new_architecture:  # that version has written its config
+        tokens["transformers_version"] = f"{model.transformers_version}.0"
     padding = model.pad_token_id if 0 <= model.pad_token_id < model.vocab_size else next(iter(ends), None)
     return {
         CONFIG: config_of(model, dtype, original) | tokens | (boundary_config(saved) if saved.boundaries else {}),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -18,6 +19,7 @@ from orchestrator.artifacts.saved.changed_settings import saved_settings
 from orchestrator.artifacts.saved.choice import MODELS, choose_checkpoint
 from orchestrator.artifacts.saved.places import has_hidden, with_places
 from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
+from orchestrator.config import new_architecture
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.given import Given, verbatim
@@ -40,6 +42,7 @@ from orchestrator.config.written_values import written_paths
 from orchestrator.environment.output.shareable import shareable
 from orchestrator.migrations.old_settings import OldSettings
 from orchestrator.migrations.stored_settings import omitted
+from sharding.pretrained.config_source import is_config_path
 
 OF_THE_TRAINING = ("model.", "optimizer.", "train.", "codec.", "averaging.", "data.")
 INHERITED = (
@@ -132,6 +135,11 @@ def _continued(stored: Given, written: Given, url: str) -> Given:
     if stored.get("model.pretrained_hash"):  # its files decide the rest
         own = (*CHANGEABLE, *(f"model.{name}" for name in (*CHOSEN, "revision", "trained_tokens")))
         unusable += [key for key in kept if key.startswith("model.") and not key.startswith(own)]
+    elif stored.get("model.architecture"):  # its config decides the rest
+        own = tuple(f"model.{name}" for name in (*CHOSEN, *new_architecture.CHANGEABLE, "revision"))
+        unusable += [key for key in kept if key.startswith("model.") and not key.startswith(own)]
+        if _takes_stored_config(written):
+            kept["model.architecture"] = stored["model.architecture"]
     if stored.get("telemetry.wandb") == "disabled":  # but no checkpoint turns uploads on
         kept["telemetry.wandb"] = "disabled"
     changed = _changed(stored, written)
@@ -147,7 +155,7 @@ def _continued(stored: Given, written: Given, url: str) -> Given:
         with contextlib.suppress(ValueError):
             found["data.tokenizer"] = stored_tokenizer(url, stored["data.tokenizer_hash"])
     for key, value in found.items():
-        if has_hidden(value) and (key != "model.pretrained" or stored["model.lora_rank"]):
+        if has_hidden(value) and key != "model.config" and (key != "model.pretrained" or stored["model.lora_rank"]):
             raise ConfigError(
                 f"checkpoint.resume: the checkpoint's run had {key}={value}, which was not found on this machine. "
                 f"Set {key} to where that is now."
@@ -155,6 +163,12 @@ def _continued(stored: Given, written: Given, url: str) -> Given:
     sources = {key: found[key] for key in SOURCES if key in found}
     has_files = any(local_path(place) is not None and "/" in place for place in written_paths(sources))
     return found | {"checkpoint.keeps_data": has_files and not any(key.startswith("data.") for key in written)}
+
+
+def _takes_stored_config(written: Given) -> bool:
+    """Whether the checkpoint's description replaces `model.config`, because the user names none or the file is gone."""
+    named = str(plain_values(written, ["model.config"]).get("model.config") or "")
+    return not named or (is_config_path(named) and not os.path.exists(os.path.expanduser(named)))
 
 
 def _changed(stored: Given, written: Given) -> set[str]:

@@ -26,7 +26,7 @@ DERIVED = (
     *("optimizer.description", "averaging.outer_description"),  # a later release finds out more
 )
 """The launcher sets these, partly from the resumed checkpoint, so they differ between starts of one command."""
-PLACES_OF_WEIGHTS = ("model.pretrained", "model.revision", "model.adapter")
+PLACES_OF_WEIGHTS = ("model.pretrained", "model.revision", "model.adapter", "model.config")
 SHAPE = ("block", "family", "hidden_size", "num_layers", "num_heads", "num_kv_heads", "intermediate_size", "lora_rank")
 
 

@@ -40,8 +40,9 @@ DECIDED = (
     *(f"checkpoint.{name}" for name in SHARED_CHECKPOINT_SETTINGS),
     *(f"serve.{name}" for name in SHARED_SERVE_SETTINGS),
 )
-SOURCE = ("model.pretrained", "model.revision")
-"""Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides."""
+SOURCE = ("model.pretrained", "model.revision", "model.config")
+"""Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides. In the
+place of `model.config`, `model.architecture` travels."""
 ADAPTER = "model.adapter"
 """The same holds for an adapter, with `model.adapter_hash`."""
 BLOCK_OPTIONS = "model.block_options"

@@ -17,6 +17,7 @@ from orchestrator.config.checks import with_model_share
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.derived_defaults import rounding_lines
 from orchestrator.config.local_checks import check_deepspeed
+from orchestrator.config.new_architecture import with_vocabulary
 from orchestrator.config.optimizer_checks import schedule_warnings
 from orchestrator.config.roster import RunData, invited_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -54,6 +55,7 @@ from orchestrator.run.preparation.data_sizes import (
 )
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
 from orchestrator.run.preparation.left_out import with_former_data, with_left_out
+from orchestrator.run.preparation.new_architecture import new_model_lines, vocabulary_lines
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
 from orchestrator.run.preparation.separator import with_found_separator, with_separator
@@ -137,7 +139,7 @@ def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:
 
 def _method_lines(config: RunConfig) -> list[str]:
     """Return what the codec and the rounds mean for the model."""
-    lines = rounding_lines(config)
+    lines = [*new_model_lines(config), *rounding_lines(config)]
     if model_boundaries(config.model, config.codec, config.layout):
         lines.append(NO_PLAIN_LLAMA)
     return [*lines, *round_notes(config), *method_notes(config)]
@@ -260,6 +262,10 @@ def resolve_data(
                 f"{config.model.vocab_size}. Use the model's own tokenizer: leave data.tokenizer out."
             )
         return _with_data(config, RunData(found.fingerprint, config.model.vocab_size, found.tokenizer))
+    if config.model.generic and config.model.vocab_size:
+        for line in vocabulary_lines(config, found.vocab_size):
+            say(line)
+        return _with_data(config, RunData(found.fingerprint, config.model.vocab_size, found.tokenizer))
     if config.model.vocab_size not in (0, found.vocab_size):
         raise ConfigError(
             f"model.vocab_size={config.model.vocab_size} does not match the tokenizer, which has {found.vocab_size} "
@@ -308,7 +314,7 @@ def _with_data(config: RunConfig, data: RunData) -> RunConfig:
         )
     config = dataclasses.replace(
         config,
-        model=dataclasses.replace(config.model, vocab_size=data.vocab_size),
+        model=with_vocabulary(config.model, data.vocab_size),
         data=dataclasses.replace(config.data, fingerprint=data.fingerprint, tokenizer_hash=data.tokenizer_hash),
     )
     return with_custom_codec(with_model_share(config))  # its parameters may depend on the vocabulary

@@ -128,6 +128,8 @@ def export_lines(config: RunConfig, tokenizer: Tokenizer) -> Iterator[str]:
         yield "Warning: a model with model.block cannot be exported. Only Tessera will run it."
     elif model.codec_ends:
         yield "Warning: a model whose codec has a sender or a receiver cannot be exported. Only Tessera will run it."
+    elif model.generic:
+        yield f"Its export will be a {model.generic.class_name} for transformers."
     elif not model_boundaries(model, config.codec, config.layout):  # those have a note of their own
         yield f"Its export will be a {CLASSES[exported_family(model)]} for transformers. {_for_gguf(config, tokenizer)}"
         if model.family == "qwen2":

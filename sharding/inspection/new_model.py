@@ -1,0 +1,48 @@
+"""Makes the config of a model that trains from random values, from the config.json of any model of its family."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from sharding.generic.library import UnfitModelError, library, model_class, plain_config, quietly, read_config
+from sharding.inspection.tiny_copy import first_line
+
+OF_THE_FILES = ("dtype", "torch_dtype")
+"""These describe published weights. `model.dtype` decides for new ones."""
+
+
+def new_config(content: Mapping[str, Any], vocab_size: int, pad_token_id: int | None) -> dict[str, Any]:
+    """Return the complete config of the text model, with a head of its own. Raises UnfitModelError.
+
+    Args:
+        content: of a config.json. transformers fills in what it leaves out.
+        vocab_size: replaces that of the config, unless it is 0.
+        pad_token_id: replaces that of the config, unless it is None. -1 stands for none.
+    """
+    try:
+        with quietly():
+            config = _text_part(read_config(content))
+            changes = {"architectures": [model_class(config).__name__], "tie_word_embeddings": False}
+            values = json.loads(config.to_json_string()) | changes
+    except UnfitModelError:
+        raise
+    except Exception as error:  # each config class has its own errors for values that do not fit
+        raise UnfitModelError(f"transformers refuses its values ({first_line(error)})") from error
+    values["vocab_size"] = vocab_size or config.vocab_size
+    padding = values.get("pad_token_id") if pad_token_id is None else pad_token_id
+    if padding is not None:
+        values["pad_token_id"] = padding if 0 <= padding < values["vocab_size"] else None
+    return {name: value for name, value in plain_config(values).items() if name not in OF_THE_FILES}
+
+
+def _text_part(config: Any) -> Any:
+    """An encoder of images would stay random, because no text passes it."""
+    text = config.get_text_config()
+    if text is config or config.is_encoder_decoder:
+        return config
+    if type(text) not in library().MODEL_FOR_CAUSAL_LM_MAPPING:
+        raise UnfitModelError(f"transformers has no language model for its text part {type(text).__name__} alone")
+    text.architectures = None
+    return text
