@@ -25,12 +25,13 @@ from tessera.api import (
     train,
     versions,
 )
-from tessera.callbacks import Callback, Event, Result, Step, StopRun
+from tessera.callbacks import Callback, Checkpoint, Event, Result, Step, StopRun
 from tessera.errors import CheckpointError, ConfigError, RunError, TesseraError
 from tessera.registry import register
 
 __all__ = [
     "Callback",
+    "Checkpoint",
     "CheckpointError",
     "ConfigError",
     "Event",

@@ -1,4 +1,4 @@
-"""What a program sees of a run: its steps and events while it trains, and its result."""
+"""What a program sees of a run: its steps, events and checkpoints while it trains, and its result."""
 
 from __future__ import annotations
 
@@ -47,6 +47,18 @@ class Event:
 
 
 @dataclass(frozen=True)
+class Checkpoint:
+    """A checkpoint that is complete. The run may delete it later, as `checkpoint.keep_last` says."""
+
+    step: int
+    """It has the parameters after the `Step` with this number."""
+    path: str
+    """Its own folder or URL, for `export`, `generate` and `load_model`."""
+    store: str
+    """The folder or URL with all checkpoints of the run, for `checkpoint.resume`."""
+
+
+@dataclass(frozen=True)
 class Result:
     """How a run has ended."""
 
@@ -69,6 +81,9 @@ class Result:
         return [step.loss for step in self.steps]
 
 
+type News = Step | Event | Checkpoint | Result
+
+
 class StopRun(Exception):  # noqa: N818 (as StopIteration, it is no error)
     """A callback raises it to stop the run, which writes a last checkpoint and returns its result."""
 
@@ -84,6 +99,9 @@ class Callback:
 
     def on_event(self, event: Event) -> None:
         """Take an event."""
+
+    def on_checkpoint(self, checkpoint: Checkpoint) -> None:
+        """Take a checkpoint, once it is complete and can be read at its `path`."""
 
     def on_end(self, result: Result) -> None:
         """Take the result, whatever its outcome."""
@@ -111,7 +129,7 @@ class CallbackList:
         """Call these, too. Raises TypeError for what is no callback."""
         self._callbacks += map(_as_callback, callbacks)
 
-    def tell(self, news: Step | Event | Result) -> None:
+    def tell(self, news: News) -> None:
         """Call the method for `news` of each callback."""
         for callback in self._callbacks if self.error is None else ():
             try:
@@ -120,6 +138,8 @@ class CallbackList:
                         callback.on_step(news)
                     case Event():
                         callback.on_event(news)
+                    case Checkpoint():
+                        callback.on_checkpoint(news)
                     case Result():
                         callback.on_end(news)
             except StopRun:

@@ -27,7 +27,7 @@ from typing import Any
 import psutil
 
 from tessera import errors
-from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.callbacks import CallbackList, Checkpoint, Event, News, Result, Step
 from tessera.registry import hand_over, named_callback
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -180,12 +180,14 @@ class _Child:
                     self._send("continue")
             case {"event": fields}:
                 self._tell(Event(**fields))
+            case {"checkpoint": fields}:
+                self._tell(Checkpoint(**fields))
             case {"result": fields}:
                 self._result = Result(**fields | {"folder": Path(fields["folder"]), "steps": tuple(self._steps)})
             case _:
                 self._answer = message
 
-    def _tell(self, news: Step | Event) -> None:
+    def _tell(self, news: News) -> None:
         self._callbacks.tell(news)
         if self._callbacks.wants_stop and self._deadline is None:
             self._stop()

@@ -20,7 +20,7 @@ from orchestrator.run.local.ray_job import job_exit_code
 from orchestrator.run.local.ray_privacy import use_token
 from orchestrator.run.local.sleep import kept_awake
 from orchestrator.run.preparation.unused_settings import unused_by_command
-from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.callbacks import CallbackList, News
 from tessera.registry import named_callback
 from tessera.watcher import Watcher
 
@@ -116,7 +116,7 @@ class _PrintingCallbacks(CallbackList):
         super().__init__()
         self._output = cast(IO[str], FileProxy(console, console.file))
 
-    def tell(self, news: Step | Event | Result) -> None:
+    def tell(self, news: News) -> None:
         with contextlib.redirect_stdout(self._output) if self._callbacks else contextlib.nullcontext():
             super().tell(news)
 

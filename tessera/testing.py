@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tessera.api import Callbacks, Config, Overrides, Place, _settings
-from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.callbacks import CallbackList, News, Result
 from tessera.errors import ConfigError, RunError
 from tessera.registry import in_this_process, named_callback
 
@@ -51,7 +51,7 @@ def simulate(
     """Train as `tessera.simulate` does, but with all participants in this process and on a simulated network.
 
     Args:
-        config: of the run. Each participant has one device.
+        config: of the run. Each participant computes on one rank, with a warning if the config gives it more.
         overrides: of the config.
         faults: sentences of the settings `faults` and `churn`, on top of the config's: `kill stage-1/0 at step 4`,
             `partition leader 20s at step 2`, `join at step 3`, `leave stage-0/1 at second 10`.
@@ -81,7 +81,10 @@ def simulate(
 
     def train(loaded: RunConfig, console: Console, watch: Watch) -> int:
         from orchestrator.testing.driver import run
+        from orchestrator.testing.refusals import unplayed_ranks
 
+        for note in unplayed_ranks(loaded):
+            _warn(f"{note.sentence}.")
         loaded = dataclasses.replace(loaded, faults=[*loaded.faults, *others], churn=[*loaded.churn, *churn])
         return run(_with_free_folder(loaded), f"tessera.testing.simulate(seed={seed})", console, watch, seed, sites)
 
@@ -134,7 +137,7 @@ def _run(
     listed = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
     results: list[Result] = []
 
-    def keep_result(news: Step | Event | Result) -> None:
+    def keep_result(news: News) -> None:
         if isinstance(news, Result):
             results.append(news)
 

@@ -1,15 +1,17 @@
-"""Turns the telemetry of a run into the steps, events and result that callbacks get."""
+"""Turns the telemetry of a run into the steps, events, checkpoints and result that callbacks get."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from actors.interface.status import Event as ReportedEvent
 from actors.interface.status import MeshStatus
+from actors.run_events.checkpoints import CheckpointCompleted
 from actors.run_events.driver import CheckpointSkipped
 from actors.run_events.run_end import RunHandedOver
 from actors.steps.consensus.commit_record import CommitRecord
@@ -18,7 +20,8 @@ from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
 from orchestrator.telemetry.format.padding import padding_after
-from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.callbacks import CallbackList, Event, News, Result, Step
+from tessera.checkpoint_news import CheckpointNews
 
 if TYPE_CHECKING:  # commands that do not train import this module, too
     from orchestrator.telemetry.incidents.incident import Incident
@@ -36,13 +39,12 @@ class Watcher:
         forward: gets the same news, for the callbacks of another process.
     """
 
-    def __init__(
-        self, callbacks: CallbackList, forward: Callable[[Step | Event | Result], None] = lambda news: None
-    ) -> None:
+    def __init__(self, callbacks: CallbackList, forward: Callable[[News], None] = lambda news: None) -> None:
         self._callbacks = callbacks
         self._forward = forward
         self._run: tuple[RunConfig, Path, Telemetry] | None = None
         self._steps: list[Step] = []
+        self._checkpoints: CheckpointNews | None = None
         self._validation_loss: float | None = None
         self._outcome = ""
         self._padding_share = 0.0
@@ -63,6 +65,7 @@ class Watcher:
     def watch(self, config: RunConfig, folder: Path, telemetry: Telemetry) -> None:
         """Become an output of a run that begins."""
         self._run = config, folder, telemetry
+        self._checkpoints = CheckpointNews(config.checkpoint.url) if has_store(config) else None
         telemetry.add("callbacks", lambda: self)
         if self.also_watch is not None:
             self.also_watch(config, folder, telemetry)
@@ -96,7 +99,8 @@ class Watcher:
         """Callbacks do not see it."""
 
     def status(self, status: MeshStatus) -> None:
-        """Callbacks do not see it."""
+        """Callbacks do not see it. It comes every second, so a checkpoint may have arrived since the last one."""
+        self._tell_checkpoints()
 
     def incident(self, incident: Incident) -> None:
         """Callbacks see the events of which it consists."""
@@ -116,6 +120,7 @@ class Watcher:
                 self._steps.pop()
             self._steps.append(step)
             self._tell(step)
+            self._tell_checkpoints()
 
     def event(self, event: ReportedEvent) -> None:
         """Take an event."""
@@ -126,13 +131,28 @@ class Watcher:
         self._tell(
             Event(event.kind, event.detail, event.participant, cast(Any, event.severity), event.time, event.data)
         )
+        if event.name == CheckpointCompleted.__name__ and self._checkpoints is not None:
+            self._checkpoints.completed(str(event.data["folder"]))
+            self._find_checkpoints(has_ended=False)
+            self._tell_checkpoints()
+
+    def _find_checkpoints(self, *, has_ended: bool) -> None:
+        if self._run is not None and self._checkpoints is not None and self._steps:
+            self._checkpoints.find_unreported(self._run[0].run_id, self._steps[0].number, has_ended=has_ended)
+
+    def _tell_checkpoints(self, *, has_ended: bool = False) -> None:
+        if self._checkpoints is None:
+            return
+        told_step = self._steps[-1].number if self._steps else 0
+        for checkpoint in self._checkpoints.due(math.inf if has_ended else told_step):
+            self._tell(checkpoint)
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Note how the run has ended."""
         self._outcome = outcome
         self.failure = failure
 
-    def _tell(self, news: Step | Event | Result) -> None:
+    def _tell(self, news: News) -> None:
         self._forward(news)
         self._callbacks.tell(news)
         if self._callbacks.wants_stop:
@@ -152,6 +172,8 @@ class Watcher:
         with contextlib.suppress(OSError, ValueError):  # `failure` says it
             report = json.loads((folder / "report.json").read_bytes())
         outcome = OUTCOMES[code]
+        self._find_checkpoints(has_ended=True)
+        self._tell_checkpoints(has_ended=True)
         store = _store_with_model(config) if has_store(config) else None
         self._tell(Result(config.run_id, outcome, store, folder, self._validation_loss, tuple(self._steps), report))
         if self._callbacks.error is not None:

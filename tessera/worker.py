@@ -40,7 +40,7 @@ from orchestrator.run.participants.names import run_name
 from sharding.extensions import Hook
 from sharding.parts import PartError
 from tessera import runs
-from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.callbacks import CallbackList, Checkpoint, Event, News, Result, Step
 from tessera.child_process import FOLDER_PREFIX
 from tessera.errors import RunError, StartAgainError
 from tessera.own_parts import for_planning, prepared
@@ -103,7 +103,7 @@ class Caller(io.TextIOBase):
         self._waiting.put(None)
         self._sender.join()
 
-    def _forward(self, news: Step | Event | Result) -> None:
+    def _forward(self, news: News) -> None:
         match news:
             case Step():
                 waits = self._in_lockstep and not self._stops
@@ -112,6 +112,8 @@ class Caller(io.TextIOBase):
                     self._continued.acquire()  # until the caller answers, stops the run, or dies
             case Event():
                 self.send(event=vars(news))
+            case Checkpoint():
+                self.send(checkpoint=vars(news))
             case Result():
                 self.send(result=vars(news) | {"steps": ()})  # the caller has them
 

@@ -40,7 +40,7 @@ from orchestrator.testing.home import DOWN, EPOCH, Home
 from orchestrator.testing.injection import RuntimeSchedule
 from orchestrator.testing.links import COMPUTE_S, LAN, SharedSite, connect, patience_s, share, shared_sites
 from orchestrator.testing.real_engine import real_engine
-from orchestrator.testing.refusals import check_faults, check_settings
+from orchestrator.testing.refusals import check_faults, check_settings, on_one_rank, unplayed_ranks
 from orchestrator.testing.seeded_crypto import SeededCrypto
 from orchestrator.testing.world import VirtualWorld
 
@@ -62,8 +62,8 @@ def run(config: RunConfig, command_line: str, console: Console, watch: Watch, se
     """
     check_settings(config)
     say = console.print
-    news: list[RunEvent] = []
-    config = with_store(resolve_config(config, console, news.append), say, begins_anew=True)
+    news: list[RunEvent] = [*unplayed_ranks(config)]
+    config = with_store(resolve_config(on_one_rank(config), console, news.append), say, begins_anew=True)
     check_faults(config)
     shared = shared_sites(sites, initial_specs(config)) if sites != () else []
     start = resolve_checkpoint(config, news.append, say=say)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from actors.interface.fault_schedule import DRIVER
 from actors.limits.config import LimitsConfig
+from actors.run_events.settings import SettingNotApplied
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.specs import fault_schedule
 
@@ -29,13 +31,27 @@ def _refusal(setting: str, what: str) -> ConfigError:
     return ConfigError(f"tessera.testing cannot {what}: leave out {setting}, or use tessera.simulate.")
 
 
-def _unplayable(config: RunConfig) -> Iterator[tuple[str, str]]:
+def unplayed_ranks(config: RunConfig) -> Iterator[SettingNotApplied]:
+    """Yield each setting that gives a participant several ranks, which would be processes."""
     sections = {"local": config.local}
     overrides = {f"local.overrides[{number}]": entry for number, entry in enumerate(config.local.overrides)}
     for name, section in (*sections.items(), *overrides.items()):
         for key in ("data_parallel", "tensor_parallel"):
-            if (getattr(section, key) or 1) > 1:
-                yield f"{name}.{key}", "give a participant several devices"
+            if (ranks := getattr(section, key) or 1) > 1:
+                yield SettingNotApplied.of(f"{name}.{key}", ranks, "tessera.testing computes on one rank", 1)
+
+
+def on_one_rank(config: RunConfig) -> RunConfig:
+    """Return the config with one rank for each participant. ZeRO keeps its stage, and has nothing to split."""
+    overrides = [
+        replace(entry, data_parallel=None, tensor_parallel=None, tensor_shares=None, sequence_parallel=None)
+        for entry in config.local.overrides
+    ]
+    local = replace(config.local, data_parallel=1, tensor_parallel=1, tensor_shares=[], sequence_parallel=False)
+    return replace(config, local=replace(local, overrides=overrides))
+
+
+def _unplayable(config: RunConfig) -> Iterator[tuple[str, str]]:
     if not config.site.starts_all:
         yield "mesh.invitation_dir", "be one site of a larger run"
     if config.serve.answers:

@@ -20,7 +20,10 @@ import torch.distributed as dist
 from torch import nn
 
 import tessera
+from checkpoint.format.names import CheckpointId
+from orchestrator.artifacts.export.saved_model import open_saved_model
 from tessera import ConfigError, RunError, StopRun, registry
+from tessera.checkpoint_news import CheckpointNews
 from tessera.testing import reference, simulate
 
 ROOT = Path(__file__).parents[2]
@@ -179,7 +182,7 @@ def test_a_lost_quorum_and_a_fault_that_never_happens_fail_the_run(faults, sente
         ({"links": {"sites": {"who": "stage-0"}}}, "Sites are a list"),
         ({"links": 20}, "Links are settings"),
         ({"seed": "1"}, "The seed is an integer"),
-        ({"overrides": {"local.tensor_parallel": 2, "model.num_kv_heads": 2}}, "several devices"),
+        ({"overrides": {"local.tensor_parallel": 3}}, "cannot share 2 query heads"),
         ({"overrides": {"limits.compute_share": 0.5}}, "leave out limits.compute_share"),
         ({"overrides": {"model.block": "missing"}}, "'missing' is not on this machine"),
     ],
@@ -248,3 +251,54 @@ def test_the_variables_of_mpirun_change_no_loss_and_come_back(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "absent0")
     assert simulate(config).losses == plain
     assert os.environ["GLOO_SOCKET_IFNAME"] == "absent0"
+
+
+@pytest.mark.slow
+def test_a_config_with_several_ranks_trains_on_one_and_says_so():
+    local = {"tensor_parallel": 2, "zero_stage": 3, "overrides": [{"who": "stage-1", "data_parallel": 2}]}
+    real = {"local": local | {"tensor_shares": [2, 1]}, "train.microbatch_size": 2, "train.steps": 3}
+    with pytest.warns(UserWarning, match="becomes 1, because tessera.testing computes on one rank") as warned:
+        result = simulate(TINY, real)
+    assert [str(one.message).split()[0] for one in warned] == [
+        "local.tensor_parallel=2",
+        "local.overrides[0].data_parallel=2",
+    ]
+    assert sum("one rank" in event["detail"] for event in result.report["events"]) == 2
+    assert result.losses == pytest.approx(reference(TINY, real).losses, rel=1e-5)
+
+
+@pytest.mark.slow
+def test_a_callback_gets_each_checkpoint_once_after_its_step_and_can_open_it():
+    """The kill leaves the checkpoint of step 3 unfinished."""
+    heard = []
+
+    class Opening(tessera.Callback):
+        def on_step(self, step):
+            heard.append(step.number)
+
+        def on_checkpoint(self, checkpoint):
+            assert open_saved_model(checkpoint.path).manifest.id.commit == checkpoint.step in heard
+            heard.append(checkpoint)
+
+    saving = {"checkpoint.url": "kept", "checkpoint.interval": 3}
+    result = simulate(TINY, saving, faults="kill stage-1/0 at step 4", callbacks=Opening())
+    checkpoints = [one for one in heard if isinstance(one, tessera.Checkpoint)]
+    assert [(one.step, one.store) for one in checkpoints] == [(step, result.checkpoint) for step in (6, 8)]
+    assert Path(result.checkpoint, CheckpointId(0, 3).folder).exists()
+    unreported = CheckpointNews(result.checkpoint)
+    unreported.find_unreported(result.run_id, 1, has_ended=False)
+    assert list(unreported.due(8)) == checkpoints
+
+
+def test_a_checkpoint_on_the_nodes_is_told_only_when_it_has_reached_the_drivers_folder(tmp_path):
+    news = CheckpointNews(str(tmp_path))
+    skipped, copied = CheckpointId(0, 2), CheckpointId(0, 4)
+    for id in (skipped, copied):
+        news.completed(id.folder)
+    (tmp_path / copied.folder).mkdir()
+    assert not list(news.due(9))
+    (tmp_path / copied.manifest).touch()
+    assert not list(news.due(3))
+    assert [one.path for one in news.due(4)] == [str(tmp_path / copied.folder)]
+    news.completed(copied.folder)  # a second writer reports it
+    assert not list(news.due(9))
