@@ -119,6 +119,10 @@ class Accelerator:
         """Whether a fused kernel takes these keys and values, which have fewer heads than the queries."""
         return True
 
+    def groups_products(self) -> bool:
+        """Whether torch's `grouped_mm` runs on the device, and is faster than a product for each group."""
+        return False
+
 
 class _Nvidia(Accelerator):
     has_streams = True
@@ -250,6 +254,9 @@ class _Nvidia(Accelerator):
         call = torch.backends.cuda.SDPAParams(query, key, value, mask, dropout, is_causal, is_grouped)
         return torch.backends.cuda.can_use_flash_attention(call)
 
+    def groups_products(self) -> bool:
+        return torch.cuda.get_device_capability() >= BF16_CAPABILITY
+
 
 class _Amd(_Nvidia):
     """torch's ROCm build calls these cards `cuda`, but their capability does not mean what NVIDIA's does."""
@@ -258,6 +265,9 @@ class _Amd(_Nvidia):
         card = torch.cuda.get_device_properties(index)
         has_bf16 = card.gcnArchName.startswith(AMD_WITH_BF16)
         return DeviceProperties(card.name, card.total_memory, has_bf16, (card.major, card.minor))
+
+    def groups_products(self) -> bool:
+        return False
 
 
 class _Apple(Accelerator):

@@ -11,7 +11,7 @@ them, and `export` adds these sums with one reduce-scatter. Otherwise it has onl
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 import torch
@@ -86,6 +86,17 @@ class Accumulator:
         assert self.is_whole
         to_zero = self._begin_to_add(name)
         self._kept_parts.whole(self._kept, name).addmm_(left, right, beta=int(not to_zero))
+
+    def add_stacked(self, names: Sequence[str], gradients: Tensor) -> None:
+        """Add the stacked gradients of parameters that follow each other in the vector. A collective call."""
+        if self._buckets is not None or len({name in self._cleared for name in names}) > 1:
+            for name, gradient in zip(names, gradients, strict=True):
+                self.add(name, gradient)
+            return
+        to_zero = [self._begin_to_add(name) for name in names]
+        first, last = (self._kept_parts.common(name)[0] for name in (names[0], names[-1]))
+        total = self._kept[first.start : last.stop].view(gradients.shape)
+        torch.add(gradients, 0.0 if all(to_zero) else total, out=total)
 
     def _begin_to_add(self, name: str) -> bool:
         """Return whether the gradient has to overwrite the parameter's sum."""

@@ -93,7 +93,7 @@ from sharding.train_config import ScheduleName, TrainConfig
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
-from sharding.zero.kept_weights import keep_gathered
+from sharding.zero.kept_weights import gather_groups, keep_gathered
 from sharding.zero.offloaded_start import partition_on_host
 from sharding.zero.spare_buffers import free_spare_buffers
 
@@ -230,6 +230,8 @@ class StageEngine:
             self._engine, self._optimizer, _, _ = deepspeed.initialize(
                 model=stage, optimizer=optimizer, config=config, dist_init_required=False, mpu=mpu
             )
+        if local.zero_stage == 3:
+            gather_groups(deepspeed, stage)
         disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
         free_spare_buffers(self._optimizer, ranks.data_rank, offloads=local.offload != "none")
         spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, allowed_cores() // local.world_size)
@@ -283,7 +285,12 @@ class StageEngine:
         # Factors that wait leave the cache and take memory, so they wait only if the schedule has a use for that.
         at_once = local.recomputes or spec.train.schedule != ScheduleName.ZERO_BUBBLE
         self._weights = WeightGradients(
-            stage, self._accumulator.add, at_once=at_once, compiled=compiles_blocks, add_product=in_place
+            stage,
+            self._accumulator.add,
+            at_once=at_once,
+            compiled=compiles_blocks,
+            add_product=in_place,
+            add_stacked=self._accumulator.add_stacked,
         )
         self._others = {name: param for name, param in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
@@ -492,6 +499,8 @@ class StageEngine:
                 self._passes.tested(g_BTD)
         if count:
             for name, param_gradient in zip(self._others, gradients[len(inputs) :], strict=True):
+                if not param_gradient.numel():  # the zeros of an unused parameter, which ZeRO 3 has left empty
+                    param_gradient = param_gradient.new_zeros(self._slices[name].sizes)
                 self._accumulator.add(name, param_gradient)
             before = Messages(microbatch.received, sent)
             after = Messages(microbatch.sent, gradient)

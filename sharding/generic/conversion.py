@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from sharding.architecture import Role, TensorSpec
-from sharding.generic.experts import experts_forward
+from sharding.generic.experts import ExpertLinears, experts_forward
 from sharding.parallel.layers import ColumnParallelLinear
 
 
@@ -31,7 +31,7 @@ def convert_layer(layer: nn.Module, tensors: Sequence[TensorSpec], in_fp32: Coll
             layer.set_submodule(one.module, _linear(one, bias=f"{one.module}.bias" in types))
         elif one.role is Role.EXPERTS:
             module._parameters.pop(attribute, None)
-            linears = nn.ModuleList(_linear(one, bias=False) for _ in range(one.experts))
+            linears = ExpertLinears(_linear(one, bias=False) for _ in range(one.experts))
             module.add_module(f"{attribute}_{one.part}", linears)
             _override(module, "forward", experts_forward)
         elif one.role is Role.PART:

@@ -1,16 +1,17 @@
-"""Computes transformers' fused experts with one linear layer for each expert.
+"""Computes transformers' fused experts: sorts the tokens by expert, multiplies, and sums each token's results.
 
-So an expert's matrices are read, quantised and updated like all others, and only those in use are ever dequantised.
-On a GPU, experts that are not trained are computed in groups; see `expert_groups.py`. A group is copied and widened
-first, so decoding, whose time is that of reading the weights, takes each expert alone.
+Each expert has its own linear layers, so its matrices are read, quantised and updated like all others. Trained ones are
+computed as one grouped product; see `sharding.parallel.grouped_linear`. Of frozen ones, only those in use are ever
+dequantised: on a GPU in groups, see `expert_groups.py`. A group is copied and widened first, so decoding, whose time is
+that of reading the weights, takes each expert alone.
 
-Legend: N tokens, K experts of each token, R rows (N x K), D hidden size.
+No pass adds to scattered rows, which a GPU would do in any order. So a repeated microbatch gives the same bits.
+
+Legend: N tokens, K experts of each token, R rows (N x K), E experts, D hidden size, F an expert's intermediate size.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import cache, partial
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from torch import Tensor, nn
 
 from sharding.generic.expert_groups import ExpertGroup, expert_groups, grouped_product
 from sharding.parallel.frozen import ALWAYS_FUSED_ROWS, DenseMatrix
+from sharding.parallel.grouped_linear import GroupedLinear, SortedRows
 from sharding.plan.frozen_sizes import experts_in_a_group
 
 MATRICES = ("gate_up_proj", "up_proj", "down_proj")
@@ -44,67 +46,157 @@ def experts_forward(module: Any, hidden_states: Tensor, *routing: Tensor, **name
     if _takes_sorted_rows(module):
         return _of_sorted_rows(module, hidden_states, count)
     chosen_NK, weights_NK = sorted((*routing, *named.values()), key=torch.is_floating_point)
-    experts_R, order_R = chosen_NK.flatten().sort(stable=True)
-    # Costs are measured without values, and do not depend on which experts are chosen.
-    rows = [len(order_R)] if order_R.is_meta else torch.bincount(experts_R, minlength=count).tolist()
-    y_RD = _by_expert(module, hidden_states[order_R // chosen_NK.shape[-1]], rows)
-    if module.has_post_expert_norm:
-        y_RD = module._apply_post_expert_norm(y_RD, experts_R)
-    y_NKD = y_RD[order_R.argsort()].view(*chosen_NK.shape, -1)
-    return (y_NKD * weights_NK[..., None]).sum(-2).to(hidden_states.dtype)
+    experts_R, order_R = chosen_NK.flatten().long().sort(stable=True)
+    rows = _Rows(experts_R, count)
+    tokens_R = order_R // chosen_NK.shape[-1]
+    places_NK = order_R.argsort().view(chosen_NK.shape)
+    weights_R1 = _Spread.apply(weights_NK.reshape(-1, 1), order_R, places_NK.view(-1, 1))  # type: ignore[no-untyped-call]
+    inner_RF = _inner(module, _Spread.apply(hidden_states, tokens_R, places_NK), rows)  # type: ignore[no-untyped-call]
+    is_linear = not module.has_post_expert_norm and getattr(module, "down_proj_bias", None) is None
+    if is_linear and inner_RF.shape[1] <= hidden_states.shape[1]:  # the narrower side is less to compute and to keep
+        y_RD = _project(module, "down_proj", inner_RF * weights_R1.to(inner_RF.dtype), rows)
+    else:
+        y_RD = _project(module, "down_proj", inner_RF, rows)
+        if module.has_post_expert_norm:
+            y_RD = module._apply_post_expert_norm(y_RD, experts_R)
+        y_RD = y_RD * weights_R1.to(y_RD.dtype)
+    y_ND: Tensor = _Collect.apply(y_RD, tokens_R, places_NK)  # type: ignore[no-untyped-call]
+    return y_ND.to(hidden_states.dtype)
 
 
 def _of_sorted_rows(module: Any, x_RD: Tensor, count: int) -> Tensor:
     """Each expert gets all tokens, as zeros where it is not chosen. Decoding skips those, and so their weights."""
     tokens = len(x_RD) // count
+    experts_R = torch.arange(len(x_RD), device=x_RD.device) // tokens
     if torch.is_grad_enabled() or x_RD.is_meta or tokens > ALWAYS_FUSED_ROWS:
-        return _by_expert(module, x_RD, [tokens] * count)
+        return _by_expert(module, x_RD, _Rows(experts_R, count))
     is_chosen_R = x_RD.any(-1)
     y_RD = torch.zeros_like(x_RD)
-    if any(rows := is_chosen_R.view(count, tokens).sum(1).tolist()):
-        y_RD[is_chosen_R] = _by_expert(module, x_RD[is_chosen_R], rows).to(x_RD.dtype)
+    if len(chosen := experts_R[is_chosen_R]):
+        y_RD[is_chosen_R] = _by_expert(module, x_RD[is_chosen_R], _Rows(chosen, count)).to(x_RD.dtype)
     return y_RD
 
 
 def works_in_groups(x: Tensor) -> bool:
-    """Whether the device of a tensor gains by fewer calls. A CPU gains more by keeping one matrix in its cache."""
+    """Whether frozen experts gain by fewer calls on this device. A CPU gains more by keeping a matrix in its cache."""
     return not (x.is_cpu or x.is_meta)
 
 
-def _by_expert(module: Any, x_RD: Tensor, rows: Sequence[int]) -> Tensor:
+class _Rows(SortedRows):
+    """Also has the groups of frozen experts, which all products of a pass share."""
+
+    def __init__(self, experts_R: Tensor, experts: int) -> None:
+        super().__init__(experts_R, experts)
+        self._groups: dict[int, list[ExpertGroup]] = {}
+
+    def groups(self, most: int) -> list[ExpertGroup]:
+        """Return the groups with at most this many experts."""
+        if most not in self._groups:
+            self._groups[most] = expert_groups(self.counts, most, self.experts_R.device)
+        return self._groups[most]
+
+
+class ExpertLinears(GroupedLinear):
+    """One matrix of each expert, trained or frozen."""
+
+    def forward(self, x_RI: Tensor, *, rows: SortedRows) -> Tensor:
+        """Return each row times the transposed matrix of its expert."""
+        first: Any = self[0]
+        if first.weight.requires_grad:
+            return super().forward(x_RI, rows=rows)
+        assert isinstance(rows, _Rows)
+        layers: list[Any] = list(self)
+        used = [expert for expert, count in enumerate(rows.counts) if count]
+        is_decoding = not torch.is_grad_enabled() and len(x_RI) <= ALWAYS_FUSED_ROWS * len(used)
+        most = experts_in_a_group(first.in_features * first.out_features)
+        if works_in_groups(x_RI) and most > 1 and not is_decoding:
+            matrices = [layer.frozen or DenseMatrix(layer.weight) for layer in layers]
+            return grouped_product(x_RI, matrices, rows.groups(most))
+        inputs = torch.split(x_RI, [rows.counts[expert] for expert in used])
+        # This skips the layers' hooks, in which ZeRO 3 would wait for ranks that use other experts.
+        return torch.cat([layers[expert].forward(own) for expert, own in zip(used, inputs, strict=True)])
+
+
+def _by_expert(module: Any, x_RD: Tensor, rows: _Rows) -> Tensor:
     """Return the outputs for rows that are sorted by expert."""
-    is_decoding = not torch.is_grad_enabled() and len(x_RD) <= ALWAYS_FUSED_ROWS * sum(map(bool, rows))
-    groups = (
-        cache(partial(expert_groups, rows, device=x_RD.device)) if works_in_groups(x_RD) and not is_decoding else None
-    )
-    project = partial(_project, module, rows=rows, groups=groups)
-    if _takes_sorted_rows(module):
-        gate, up = project("gate_up_proj", x_RD).chunk(2, -1)
-        inner = module.act_fn(gate) * up
-    elif module.has_gate:
-        inner = module._apply_gate(project("gate_up_proj", x_RD))
-    else:
-        inner = module.act_fn(project("up_proj", x_RD))
-    return project("down_proj", inner)
+    return _project(module, "down_proj", _inner(module, x_RD, rows), rows)
 
 
-def _project(
-    module: Any, matrix: str, x: Tensor, rows: Sequence[int], groups: Callable[[int], list[ExpertGroup]] | None
-) -> Tensor:
-    """`groups` returns those with at most this many experts. Without it, each expert has its own product."""
-    parts = [one for name, one in module.named_children() if name.rpartition("_")[0] == matrix]
-    first = parts[0][0]
-    is_trained = any(one.requires_grad for one in first.parameters())
-    most = experts_in_a_group(first.in_features * first.out_features)
-    # Data parallel ranks add each gradient together, so in training an expert without tokens needs one, too.
-    needs_all = torch.is_grad_enabled() and is_trained
-    used = [expert for expert, count in enumerate(rows) if count or needs_all]
-    if groups is not None and most > 1 and not is_trained:
-        matrices = [[one.frozen or DenseMatrix(one.weight) for one in part] for part in parts]
-        outputs = [grouped_product(x, one, groups(most)) for one in matrices]
+def _inner(module: Any, x_RD: Tensor, rows: _Rows) -> Tensor:
+    """Return the input of the experts' last matrix, [R, F]."""
+    inner_RF: Tensor
+    if not _takes_sorted_rows(module) and not module.has_gate:
+        inner_RF = module.act_fn(_project(module, "up_proj", x_RD, rows))
+    elif not _takes_sorted_rows(module) and module._apply_gate.__name__ != "_default_apply_gate":
+        inner_RF = module._apply_gate(_project(module, "gate_up_proj", x_RD, rows))
     else:
-        own = torch.split(x, [rows[expert] for expert in used])
-        outputs = [torch.cat([part[expert](one) for expert, one in zip(used, own, strict=True)]) for part in parts]
-    y = outputs[0] if len(outputs) == 1 else torch.cat(outputs, -1)
+        halves = _products(module, "gate_up_proj", x_RD, rows)
+        gate_RF, up_RF = halves if len(halves) == 2 else _joined(halves).chunk(2, -1)
+        inner_RF = module.act_fn(gate_RF) * up_RF
+    return inner_RF
+
+
+def _project(module: Any, matrix: str, x: Tensor, rows: _Rows) -> Tensor:
+    return _joined(_products(module, matrix, x, rows))
+
+
+def _products(module: Any, matrix: str, x: Tensor, rows: _Rows) -> list[Tensor]:
+    """Return the outputs of a matrix, in the parts in which the model's files have it."""
+    outputs = [part(x, rows=rows) for name, part in module.named_children() if name.rpartition("_")[0] == matrix]
     bias = getattr(module, f"{matrix}_bias", None)
-    return y if bias is None else y + torch.cat([bias[expert].expand(rows[expert], -1) for expert in used])
+    if bias is None:
+        return outputs
+    return [_joined(outputs) + _BiasOfRows.apply(bias, rows.experts_R)]  # type: ignore[no-untyped-call]
+
+
+def _joined(parts: list[Tensor]) -> Tensor:
+    return parts[0] if len(parts) == 1 else torch.cat(parts, -1)
+
+
+def _sum_of_rows(rows_RD: Tensor, places_NK: Tensor) -> Tensor:
+    """Return the sum of each token's rows, with one pass over them."""
+    if places_NK.shape[1] == 1:
+        return rows_RD.index_select(0, places_NK[:, 0])
+    return nn.functional.embedding_bag(places_NK, rows_RD.detach().contiguous(), mode="sum")
+
+
+class _Spread(torch.autograd.Function):
+    """Copies each token to its rows. `tokens_R` has the token of each row, and `places_NK` the rows of each token."""
+
+    @staticmethod
+    def forward(ctx: Any, x_ND: Tensor, tokens_R: Tensor, places_NK: Tensor) -> Tensor:
+        ctx.places_NK = places_NK
+        return x_ND.index_select(0, tokens_R)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        return _sum_of_rows(gradients[0], ctx.places_NK), None, None
+
+
+class _Collect(torch.autograd.Function):
+    """Sums the rows of each token. It is the transpose of `_Spread`."""
+
+    @staticmethod
+    def forward(ctx: Any, y_RD: Tensor, tokens_R: Tensor, places_NK: Tensor) -> Tensor:
+        ctx.tokens_R = tokens_R
+        return _sum_of_rows(y_RD, places_NK)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        return gradients[0].index_select(0, ctx.tokens_R), None, None
+
+
+class _BiasOfRows(torch.autograd.Function):
+    """Returns the bias of each row's expert. The backward pass sums each expert's rows by a product."""
+
+    @staticmethod
+    def forward(ctx: Any, bias_EO: Tensor, experts_R: Tensor) -> Tensor:
+        ctx.experts_R = experts_R
+        ctx.experts = len(bias_EO)
+        return bias_EO.index_select(0, experts_R)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        g_RO = gradients[0]
+        is_own_ER = torch.arange(ctx.experts, device=g_RO.device)[:, None] == ctx.experts_R
+        return is_own_ER.to(g_RO.dtype) @ g_RO, None

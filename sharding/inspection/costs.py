@@ -38,6 +38,8 @@ class _FusedAttention(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is nn.functional.linear:
             self.matrix_flops += 2 * args[0].numel() * len(args[1])
+        elif func is torch.mm:  # an expert's product
+            self.matrix_flops += 2 * args[0].numel() * args[1].shape[1]
         if func is not nn.functional.scaled_dot_product_attention or len(args) < 3:
             return func(*args, **(kwargs or {}))
         q, k, v = args[:3]

@@ -8,7 +8,7 @@ second needs. So the gradient of a stage's input can leave before the weight gra
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from sharding.parallel.frozen import FrozenMatrix
+from sharding.parallel.grouped_linear import GroupedLinear, SortedRows, has_grouped_kernel, stacked_gradients
 
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
@@ -109,6 +110,7 @@ class WeightGradients:
             layers in memory, which activation checkpointing would save.
         compiled: leave all weight gradients to the backward pass, because torch cannot compile one that records.
         add_product: takes a gradient as two factors instead, if it can add their product without storing it.
+        add_stacked: takes the gradients of a `GroupedLinear` as one tensor instead, with the names of its weights.
     """
 
     def __init__(
@@ -119,21 +121,26 @@ class WeightGradients:
         at_once: bool,
         compiled: bool = False,
         add_product: Callable[[str, Tensor, Tensor], None] | None = None,
+        add_stacked: Callable[[Sequence[str], Tensor], None] | None = None,
     ) -> None:
-        parts = [] if compiled else module.named_modules()
+        parts = [] if compiled else list(module.named_modules())
         self._layers = {
             f"{name}.weight": one for name, one in parts if isinstance(one, RecordingLinear) and one.may_record
         }
         self._add = add
         self._add_product = add_product
+        self._add_stacked = add_stacked
         self._at_once = at_once
         self._key: Key | None = None
         """The key of the microbatch whose backward pass runs."""
-        self._records: dict[Key, list[tuple[str, Tensor, Tensor]]] = {}
+        self._records: dict[Key, list[Callable[[], None]]] = {}
         for name, layer in self._layers.items():
             layer.record = partial(self._record, name)
             layer.take = partial(self._take, name)
             layer.is_recomputed = getattr(module, "activation_checkpointing", False)
+        for name, group in parts:
+            if isinstance(group, GroupedLinear):
+                group.record = partial(self._record_group, [f"{name}.{index}.weight" for index in range(len(group))])
 
     def __contains__(self, name: str) -> bool:
         return name in self._layers
@@ -148,12 +155,18 @@ class WeightGradients:
             self._key = None
 
     def _record(self, name: str, x: Tensor, gradient: Tensor) -> None:
+        self._schedule(partial(self._compute, name, x, gradient), at_once=self._at_once or name == HEAD)
+
+    def _record_group(self, names: Sequence[str], x: Tensor, gradient: Tensor, rows: SortedRows) -> None:
+        self._schedule(partial(self._compute_group, names, x, gradient, rows), at_once=self._at_once)
+
+    def _schedule(self, compute: Callable[[], None], *, at_once: bool) -> None:
         if self._key is None:
             return
-        if self._at_once or name == HEAD:
-            self._compute(name, x, gradient)
+        if at_once:
+            compute()
         else:
-            self._records.setdefault(self._key, []).append((name, x, gradient))
+            self._records.setdefault(self._key, []).append(compute)
 
     def _take(self, name: str, gradient: Tensor) -> None:
         if self._key is not None:
@@ -165,12 +178,23 @@ class WeightGradients:
         else:
             self._add_product(name, gradient.flatten(0, -2).T, x.flatten(0, -2))
 
+    def _compute_group(self, names: Sequence[str], x: Tensor, gradient: Tensor, rows: SortedRows) -> None:
+        """Data parallel ranks add each gradient together, so an expert without rows gets one, too."""
+        if self._add_stacked is not None and has_grouped_kernel(x, gradient.shape[1]):
+            self._add_stacked(names, stacked_gradients(x, gradient, rows))
+            return
+        for name, (own_x, own_gradient) in zip(names, rows.split(x, gradient), strict=True):
+            if self._add_product is None:
+                self._add(name, weight_gradient(own_x, own_gradient))
+            else:
+                self._add_product(name, own_gradient.T, own_x)
+
     def finish(self, key: Key | None = None) -> None:
         """Compute the gradients of one microbatch, or of all, in the order of the backward passes."""
         for one in list(self._records) if key is None else [key]:
             records = self._records.pop(one, [])
             while records:
-                self._compute(*records.pop(0))
+                records.pop(0)()
 
     def clear(self) -> None:
         """Drop what was recorded."""

@@ -356,6 +356,9 @@ def _gpu_temporaries(
     records = work.weights_apart and not (model.lora_rank or local.activation_checkpointing)
     backward = block * (BLOCK_GRADIENTS + records * RECORDED_SHARE * len(stage.layers))
     backward += tile_bytes(model, size, on_gpu=True)
+    if model.generic and not model.lora_rank:  # one matrix of all experts: its gradient, or the copy that stacks it
+        tensors = (one for layer in stage.layers for one in model.generic.kind(layer).matrices)
+        backward += size * max((one.size for one in tensors if one.experts), default=0)
     if not stage.head:
         return backward
     logits = chunk_tokens(tokens, model.vocab_size, model.hidden_size) * model.vocab_size * share

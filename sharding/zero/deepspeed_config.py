@@ -92,6 +92,7 @@ def deepspeed_config(local: LocalConfig, dtype: str, parameters: int = 0) -> dic
     if local.zero_stage == 3:
         zero["stage3_param_persistence_threshold"] = 0
         zero["stage3_prefetch_bucket_size"] = PREFETCH_SIZE
+        zero["leaf_module"] = {"classes": []}  # it names some mixtures of experts by default; see `gather_groups`
     if local.offload != "none":
         zero["offload_optimizer"] = {"device": "cpu", "pin_memory": False}  # see `host_copies`
         if local.zero_stage == 3:

@@ -1,10 +1,23 @@
-"""Lets ZeRO 3 gather the weights once a step, on ranks that have room for all of them."""
+"""Tells ZeRO 3 when to gather weights: those of all experts together, and once a step on ranks that have room."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from torch import nn
+
+from sharding.parallel.grouped_linear import GroupedLinear
+
+
+def gather_groups(deepspeed: Any, stage: nn.Module) -> None:
+    """Gather the weights of a `GroupedLinear` when it is called, since its layers are not.
+
+    DeepSpeed's leaf modules would do that, too, but their hooks fail in `torch.autograd.grad`.
+    """
+    for module in stage.modules():
+        if isinstance(module, GroupedLinear):
+            for parameter in module.parameters():
+                deepspeed.zero.register_external_parameter(module, parameter)
 
 
 def keep_gathered(stage: nn.Module) -> None:

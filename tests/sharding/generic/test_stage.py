@@ -110,7 +110,7 @@ def test_llama_4_decodes_a_token_with_its_chosen_experts_alone(monkeypatch):
     expected = model(ids := torch.tensor([[7]]))
     rows = []
     usual = experts._by_expert
-    monkeypatch.setattr(experts, "_by_expert", lambda *given: rows.append(given[2]) or usual(*given))
+    monkeypatch.setattr(experts, "_by_expert", lambda *given: rows.append(given[2].counts) or usual(*given))
     with torch.no_grad():
         torch.testing.assert_close(model(ids), expected)
     assert rows and all(0 < sum(one) < len(one) for one in rows)

@@ -1,0 +1,144 @@
+"""The linear layers of a mixture's experts, which are trained as one grouped product.
+
+Each expert keeps its own parameter, so checkpoints, optimizers and quantisation see ordinary matrices. The passes see
+one operation. On a GPU that is torch's `grouped_mm`, and the host never learns how many rows each expert has. Elsewhere
+each expert's product is written straight into its rows of the result.
+
+Legend: R rows, E experts, I inputs, O outputs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from itertools import pairwise
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from sharding.accelerators import accelerator
+
+ALIGNMENT = 16
+"""`grouped_mm` needs each row of its operands to begin at a multiple of this many bytes."""
+
+
+class SortedRows:
+    """Says which rows belong to which expert.
+
+    Args:
+        experts_R: the expert of each row, in ascending order.
+        experts: the number of experts.
+    """
+
+    def __init__(self, experts_R: Tensor, experts: int) -> None:
+        self.experts_R = experts_R
+        numbers_E = torch.arange(experts, device=experts_R.device)
+        self.ends_E = torch.searchsorted(experts_R, numbers_E, right=True, out_int32=True)
+        """The row after each expert's last one."""
+
+    @cached_property
+    def counts(self) -> list[int]:
+        """The number of rows of each expert. Reading them waits for the device."""
+        if self.ends_E.is_meta:  # costs are measured without values, and do not depend on which experts are chosen
+            return [len(self.experts_R)] + [0] * (len(self.ends_E) - 1)
+        return [end - start for start, end in pairwise([0, *self.ends_E.tolist()])]
+
+    def split(self, *tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+        """Yield each expert's rows of these tensors."""
+        return zip(*(tensor.split_with_sizes(self.counts) for tensor in tensors), strict=True)
+
+
+class GroupedLinear(nn.ModuleList):
+    """Linear layers of one shape and without bias, of which each computes its own rows of the input."""
+
+    record: Callable[[Tensor, Tensor, SortedRows], None] | None = None
+    """Takes input and output gradient, once `WeightGradients` has set it. Until then torch gets the gradients."""
+
+    def weights(self) -> list[Tensor]:
+        """Return the weight of each expert."""
+        layers: Any = self._modules.values()
+        return [layer._parameters["weight"] for layer in layers]  # ten times as fast as the attribute
+
+    def forward(self, x_RI: Tensor, *, rows: SortedRows) -> Tensor:
+        """Return each row times the transposed weight of its expert, [R, O]."""
+        weights = self.weights()
+        # One weight is enough to make the result need a gradient.
+        inputs = weights if self.record is None else weights[:1]
+        shaped = _Gradients.apply(x_RI, self, rows, *inputs)  # type: ignore[no-untyped-call]
+        y_RO: Tensor = _Values.apply(shaped, x_RI.detach(), weights, rows)  # type: ignore[no-untyped-call]
+        return y_RO
+
+
+class _Gradients(torch.autograd.Function):
+    """The backward pass of a grouped product. Its result has only the shape, and `_Values` supplies the values.
+
+    A recomputation ends with the last saved tensor, so it skips a block's last product.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, x_RI: Tensor, module: GroupedLinear, rows: SortedRows, *weights: Tensor) -> Tensor:
+        ctx.save_for_backward(x_RI)
+        ctx.module = module
+        ctx.rows = rows
+        return x_RI.new_empty(()).expand(len(x_RI), len(weights[0]))
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        x_RI = ctx.saved_tensors[0].detach()
+        g_RO = gradients[0].contiguous()
+        module, rows = ctx.module, ctx.rows
+        of_weights: Sequence[Tensor | None] = [None]
+        if module.record is not None:
+            module.record(x_RI, g_RO, rows)
+        elif has_grouped_kernel(x_RI, g_RO.shape[1]):
+            of_weights = stacked_gradients(x_RI, g_RO, rows).unbind()
+        else:
+            of_weights = [g.T @ x for x, g in rows.split(x_RI, g_RO)]
+        g_RI = _product(g_RO, module.weights(), rows, is_forward=False) if ctx.needs_input_grad[0] else None
+        return g_RI, None, None, *of_weights
+
+
+class _Values(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, shaped: Tensor, x_RI: Tensor, weights: Sequence[Tensor], rows: SortedRows) -> Tensor:
+        return _product(x_RI.contiguous(), weights, rows, is_forward=True)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
+        return gradients[0], None, None, None
+
+
+def has_grouped_kernel(x: Tensor, outputs: int) -> bool:
+    """Whether `grouped_mm` computes the products of this input, which have this many outputs."""
+    is_aligned = not any(width * x.element_size() % ALIGNMENT for width in (x.shape[1], outputs))
+    return is_aligned and accelerator(x.device).groups_products()
+
+
+def stacked_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows) -> Tensor:
+    """Return the gradients of all weights, [E, O, I], if `has_grouped_kernel`. They are zero without rows."""
+    return nn.functional.grouped_mm(g_RO.T, x_RI.contiguous(), offs=rows.ends_E)
+
+
+def _product(x: Tensor, weights: Sequence[Tensor], rows: SortedRows, *, is_forward: bool) -> Tensor:
+    outputs = weights[0].shape[0 if is_forward else 1]
+    if has_grouped_kernel(x, outputs):
+        weights_EOI = _stacked(weights)
+        return nn.functional.grouped_mm(x, weights_EOI.mT if is_forward else weights_EOI, offs=rows.ends_E)
+    y = x.new_empty(len(x), outputs)
+    for weight, count, (own, result) in zip(weights, rows.counts, rows.split(x, y), strict=True):
+        if count:
+            torch.mm(own, weight.T if is_forward else weight, out=result)
+    return y
+
+
+def _stacked(weights: Sequence[Tensor]) -> Tensor:
+    """Return the weights as [E, O, I]. That needs no copy under ZeRO 1 and 2, whose flat buffer has them in a row."""
+    first = weights[0]
+    start = first.data_ptr()
+    stop = start + len(weights) * first.nbytes
+    storage = first.untyped_storage()
+    is_in_a_row = [weight.data_ptr() for weight in weights] == list(range(start, stop, first.nbytes))
+    if is_in_a_row and stop <= storage.data_ptr() + storage.nbytes() and not start % ALIGNMENT:
+        return first.as_strided((len(weights), *first.shape), (first.numel(), *first.stride()))
+    return torch.stack(list(weights))

@@ -1,0 +1,101 @@
+"""Trained experts are computed as grouped products, and get the gradients of transformers' loop over the experts."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+from benchmarks.families import plain
+from benchmarks.families.equality import STEPS, config_for
+from sharding.accelerators import CPU
+from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.generic.experts import is_fused
+from sharding.model.stage import whole_model
+from sharding.parallel import grouped_linear
+from sharding.plan.partition import whole_stage
+from sharding.sections import Sections
+from sharding.train_config import ScheduleName
+from tests.sharding.generic.models import model_of, write_model
+
+pytestmark = pytest.mark.slow
+# The first and the last of the four experts get no token.
+CHOSEN = torch.tensor([[1, 2], [2, 1], [1, 2], [2, 1], [2, 1]])
+
+
+@pytest.fixture(params=[False, True], ids=["loop", "grouped_mm"])
+def with_kernel(request, monkeypatch):
+    monkeypatch.setattr(CPU, "groups_products", lambda: request.param)
+
+
+def passes(module):
+    generator = torch.Generator().manual_seed(0)
+    x, direction = torch.randn(2, 5, 32, generator=generator)
+    weights = torch.rand(CHOSEN.shape, generator=generator)
+    y = module(x.requires_grad_(), CHOSEN, weights.requires_grad_())
+    y.backward(direction)
+    return y.detach(), x.grad, weights.grad
+
+
+def fused_gradient(ours, name, is_transposed):
+    """Return the gradient of one of transformers' tensors, from those of each expert's matrices."""
+    if name.endswith("_bias"):
+        return ours.get_parameter(name).grad
+    parts = [part for own, part in ours.named_children() if own.rpartition("_")[0] == name]
+    gradient = torch.cat([torch.stack([layer.weight.grad for layer in part]) for part in parts], 1)
+    return gradient.mT if is_transposed else gradient
+
+
+@pytest.mark.usefixtures("with_kernel")
+@pytest.mark.parametrize("family", ["qwen3_moe", "mixtral", "gpt_oss", "nemotron_h"])
+def test_outputs_and_gradients_are_those_of_transformers_and_zero_for_an_expert_without_tokens(family):
+    folder = write_model(family, **({"num_hidden_layers": 6} if family == "nemotron_h" else {}))
+    models = whole_model(model_of(folder), 0), plain.whole_model(folder)
+    ours, theirs = (next(filter(is_fused, model.modules())) for model in models)
+    theirs.config._experts_implementation = "eager"
+    again = copy.deepcopy(ours)
+    found = passes(ours)
+    torch.testing.assert_close(found, passes(theirs.requires_grad_()))
+    for name, parameter in theirs.named_parameters():
+        gradient = fused_gradient(ours, name, theirs.is_transposed)
+        torch.testing.assert_close(gradient, parameter.grad)
+        assert gradient[1].any() and not gradient[[0, 3]].any()
+    torch.testing.assert_close(passes(again), found, rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("one_rank", "with_kernel")
+@pytest.mark.parametrize(("zero", "recomputes"), [(1, False), (3, False), (3, True)])
+def test_the_engine_sums_the_gradients_of_torch_and_counts_a_repeated_microbatch_once(zero, recomputes):
+    config = config_for(write_model("qwen3_moe", num_experts=32, num_local_experts=32))
+    local = replace(config.local, zero_stage=zero, activation_checkpointing=recomputes)
+    config = replace(config, local=local, train=replace(config.train, schedule=ScheduleName.ZERO_BUBBLE))
+    engine = StageEngine(EngineSpec(**Sections.taken_from(config), stage=whole_stage(config.model)))
+
+    def gradient(step, order):
+        engine.discard()  # the sums keep their values, which must not count
+        for index in order:
+            ids, labels = STEPS[step][index]
+            engine.loss((0, index), ids.numpy(), labels.numpy(), 1.0)
+        return engine.export_gradient().copy()
+
+    first = gradient(0, (0, 1))
+    gradient(1, (0, 1))
+    assert np.array_equal(gradient(0, (0, 1, 1)), first)
+    whole = whole_model(config.model, 0)
+    loss = sum(whole(ids, None, labels) for ids, labels in STEPS[0])
+    wanted = torch.autograd.grad(loss, list(whole.parameters()), materialize_grads=True)
+    assert any(one.ndim == 2 and not one.any() for one in wanted), "some expert has no token"
+    torch.testing.assert_close(torch.from_numpy(first), torch.cat([one.flatten() for one in wanted]))
+
+
+def test_weights_are_stacked_without_a_copy_only_if_they_lie_in_a_row():
+    flat = torch.randn(8 + 3 * 32)
+    in_a_row = list(flat[8:].view(3, 4, 8))
+    misaligned = list(flat[1:97].view(3, 4, 8))
+    for weights in (in_a_row, in_a_row[::-1], misaligned, [one.clone() for one in in_a_row]):
+        stacked = grouped_linear._stacked(weights)
+        assert torch.equal(stacked, torch.stack(weights))
+        assert (stacked.data_ptr() == weights[0].data_ptr()) == (weights is in_a_row)
