@@ -8,14 +8,30 @@ from pathlib import Path
 
 from actors.club.agreed_file import Agreed, requested_commits
 from actors.steps.consensus.membership_messages import ChangeOrder
-from actors.steps.shared.steering_rules import commit_to_return_to, is_valid, owners_changes
+from actors.steps.shared.policies import ChangePolicy
+from actors.steps.shared.steering_rules import is_valid, owners_changes
 from actors.steps.shared.step_state import StepContext
 from checkpoint.format.names import CheckpointId
+from sharding.plan.steering import GO_BACK, Change
 
 LOOK_S = 2.0
 
 
-class AgreedChanges:
+class TrusteesChange(ChangePolicy):
+    """In a club, a change needs the trustees' agreement and not the owner's signature. This knows of none."""
+
+    refusal = "this member has not heard that the trustees agree to its settings"
+    proves_itself = False
+
+    def is_authorized(self, order: ChangeOrder, *, is_signed: Callable[[], bool]) -> bool:
+        return False
+
+    def commit_to_return_to(self, order: ChangeOrder) -> int | None:
+        commit = Change(0, order.settings).values.get(GO_BACK)
+        return commit if isinstance(commit, int) else None
+
+
+class AgreedChanges(TrusteesChange):
     """Follows the file that the member's command writes.
 
     Args:
@@ -29,14 +45,14 @@ class AgreedChanges:
         self._requested = requested_commits(folder)
         self._agreed = Agreed.read(folder, run)
 
-    def has(self, order: ChangeOrder) -> bool:
+    def is_authorized(self, order: ChangeOrder, *, is_signed: Callable[[], bool]) -> bool:
         """Whether the log had this order at the last look."""
         return order == self._agreed.order(order.number)
 
     def wanted_commits(self, context: StepContext) -> set[int]:
         """Return the commits to which the run may be sent back. Their checkpoints have to outlast the vote."""
         due = map(self._agreed.order, range(owners_changes(context.decision), len(self._agreed.changes)))
-        agreed = (commit_to_return_to(context, order) for order in due if order is not None)
+        agreed = (self.commit_to_return_to(order) for order in due if order is not None)
         return self._requested | {commit for commit in agreed if commit is not None}
 
     def is_abandoned(self, id: CheckpointId) -> bool:

@@ -6,9 +6,10 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
-from actors.club.agreed_changes import AgreedChanges
+from actors.club.agreed_changes import AgreedChanges, TrusteesChange
 from actors.club.decision_archive import DecisionArchive
 from actors.interface.spec import ParticipantSpec
+from actors.interface.status import MeshStatus
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import FoundersWait, ParticipantExtension, ParticipantParts
 from actors.participant.storage.state_dir import NOTICE, removed_machines
@@ -28,6 +29,8 @@ REMOVALS_POLL_S = 2.0
 
 class ClubMember(ParticipantExtension):
     """Exists only in a hosted run. See the base class for when each method is called."""
+
+    waits_alone = True
 
     def __init__(self, parts: ParticipantParts) -> None:
         self._parts = parts
@@ -69,12 +72,17 @@ class ClubMember(ParticipantExtension):
         return FoundersWait(FOUNDERS_S if self._parts.spec.listed_founders else None, needs_all=False)
 
     def amend(self, setup: StepSetup) -> StepSetup:
-        """Let the voters accept the changes of settings that the trustees have agreed on."""
+        """Members come and go, and the voters accept the changes of settings that the trustees have agreed on."""
         spec = self._parts.spec
-        if self._folder is None or not spec.trains:
-            return setup
-        self._agreed = AgreedChanges(self._folder, spec.checkpoint.first_timeline)
-        return replace(setup, is_agreed=self._agreed.has)
+        if self._folder is not None and spec.trains:
+            self._agreed = AgreedChanges(self._folder, spec.checkpoint.first_timeline)
+        return replace(
+            setup,
+            members_return=True,
+            host_may_stop=True,
+            awaits_disks=spec.mesh.labs,
+            changes=self._agreed or TrusteesChange(),
+        )
 
     def begin(self, spec: ParticipantSpec, context: StepContext, checkpoints: RunCheckpoints) -> None:
         """Propose those changes, and keep the checkpoints to which one of them may send the run back."""
@@ -84,6 +92,14 @@ class ClubMember(ParticipantExtension):
             checkpoints.keeping.wanted_commits = agreed.wanted_commits
             checkpoints.keeping.is_abandoned = agreed.is_abandoned
         self._parts.spawn(agreed.follow(context, self._propose))
+
+    def left_before_begin(self, reason: str) -> None:
+        """A member may switch off while the club still gathers, and is expected back."""
+        self._parts.log.left(reason)
+
+    def describe(self, status: MeshStatus) -> MeshStatus:
+        """Say that it is normal for members to be away."""
+        return replace(status, hosted=True)
 
     def _propose(self, order: ChangeOrder) -> None:
         self._parts.tell(events.Received(self._parts.transport.peer_id, ChangeSettings(order)))

@@ -24,6 +24,11 @@ def listening(spec: ParticipantSpec, transport: TcpTransport, protocol: Callable
     transport.gossip.notice = lambda peer_id, request: notice_answer(folder, protocol(), peer_id, request)
 
 
+def restores_folders(spec: ParticipantSpec) -> bool:
+    """A club's members keep backups, and move to other machines."""
+    return spec.mesh.hosted
+
+
 def extensions(parts: ParticipantParts) -> list[ParticipantExtension]:
     """Return the parts of a club's member."""
     found: list[ParticipantExtension] = []

@@ -273,8 +273,6 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         ),
         steering=spec.steering,
         trains=spec.site.trains,
-        hosted=spec.mesh.hosted,
-        awaits_disks=spec.mesh.labs,
         hands_over=spec.mesh.hands_over,
         sites_return=spec.site.is_awaited,
         wished_stage=spec.mesh.stage,

@@ -154,7 +154,7 @@ class TensorAdmission:
 
     def _summed(self, message: RequestedChunk, specs: tuple[TensorSpec, ...]) -> str | None:
         """The protocol has asked for these, and checks their exact size."""
-        if not self._spec.averaging.flowing or not self.gradient_length:
+        if not message.may_be_requested(self._spec.averaging) or not self.gradient_length:
             return "no such values were asked for"
         if len(specs) == 1 and specs[0].dtype == "float32" and len(specs[0].shape) == 1:
             fits = 0 < specs[0].shape[0] <= min(largest_chunk(self.gradient_length), self.gradient_length)

@@ -35,7 +35,7 @@ from checkpoint.commit import commit
 from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.holdings import Holding
-from checkpoint.format.manifest import CHANGES, LOSSES, MIX_START, OPEN, VERSION, Manifest
+from checkpoint.format.manifest import CHANGES, LOSSES, MIX_START, VERSION, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
@@ -47,6 +47,7 @@ from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.run_claims import check_writable, read_claims
 from checkpoint.storage.store import Store
+from sharding.extensions import Hook
 from sharding.plan.steering import Steering
 
 log = logging.getLogger(__name__)
@@ -54,6 +55,10 @@ log = logging.getLogger(__name__)
 CLEANERS = 3
 """This many guests of each stage make room after a failed checkpoint. All other writers do: guests may lack the
 right."""
+_POSITION_NOTES: Hook[Callable[[ParticipantSpec], dict[str, Any]]] = Hook(
+    "actors", "participant_hooks", "position_notes"
+)
+"""Further entries of a manifest's `data_position`. All who complete a checkpoint must get the same ones."""
 
 
 @dataclass(eq=False, repr=False)
@@ -92,7 +97,7 @@ class RunCheckpoints:
             if (keeping := self.keeping) is not None:
                 usable = tuple(place for place in found.found if not keeping.is_given_up(CheckpointId(*place)))
                 found = events.CheckpointsListed(usable, tuple(one for one in found.manifests if one[:2] in usable))
-            if self.sealed is not None and self.spec.mesh.hosted:
+            if self.sealed is not None and self.protocol.context.setup.members_return:
                 await self.sealed.announce_signed([one for one in found.manifests if not self._has_rival(*one)])
         except Exception as error:
             self.report(CheckpointsNotListed(str(error) or type(error).__name__))
@@ -433,8 +438,8 @@ def _data_position(spec: ParticipantSpec, steering: Steering, commit_number: int
         position[CHANGES] = history.to_text()
     if history.mixes:
         position[MIX_START] = history.mixes[-1][0]
-    if spec.layout.reserved_stages:
-        position[OPEN] = True
+    for notes in _POSITION_NOTES.all():
+        position |= notes(spec)
     if spec.model.pretrained_hash:
         position["fine_tuning"] = True
     return position

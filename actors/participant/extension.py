@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from actors.interface.clock import Clock
 from actors.interface.spec import ParticipantSpec
+from actors.interface.status import MeshStatus
 from actors.membership.state.statements import Crypto
 from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import MeshTransport, PeerLinks
@@ -68,6 +69,9 @@ class FoundersWait:
 class ParticipantExtension:
     """`ParticipantRuntime` calls these methods in its event loop, first in this order. By default they do nothing."""
 
+    waits_alone = False
+    """Whether a participant that finds no other one waits without a limit, instead of taking the run for ended."""
+
     def start(self, bootstrap: tuple[str, ...]) -> None:
         """Start background tasks. The participant is about to look for the mesh at these addresses (host:port)."""
 
@@ -87,6 +91,13 @@ class ParticipantExtension:
 
     def settled(self, context: StepContext) -> None:
         """The step protocol has handled all its events, and their effects are carried out."""
+
+    def left_before_begin(self, reason: str) -> None:
+        """The participant is told to leave, and the run has not begun here."""
+
+    def describe(self, status: MeshStatus) -> MeshStatus:
+        """Return the run's status with what the extension knows."""
+        return status
 
     async def answer(self, request: object) -> object | None:
         """Answer a driver's call of `MeshActor.ask`. Return None for a request that belongs to another extension."""

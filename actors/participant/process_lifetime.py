@@ -31,7 +31,7 @@ class ProcessLifetime:
 
     def is_over(self, runtime: ParticipantRuntime, now: float) -> bool:
         """Return whether the run has ended here, or there is no run to join."""
-        if runtime.spec.mesh.hosted or not (runtime.alone and runtime.joining):
+        if runtime.waits_alone or not (runtime.alone and runtime.joining):
             self._alone_since = now
         if now - max(runtime.lease_until, self._began_at) > MAX_WITHOUT_LEASE_S:
             return True

@@ -49,7 +49,7 @@ from actors.run_events.storage import VoteCopied
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.consensus.contributors import MachineName, is_contributor_ticket
+from actors.steps.consensus.contributors import MachineName
 from actors.steps.consensus.evidence import Pardon
 from actors.steps.consensus.membership_messages import (
     ChangeOrder,
@@ -82,6 +82,8 @@ _FOREIGN_TRANSFERS = (TransferKind.FILE, TransferKind.TOKENIZER)
 _EXTENSIONS: Hook[Callable[[ParticipantParts], list[ParticipantExtension]]] = Hook(
     "actors", "participant_hooks", "extensions"
 )
+_RESTORES_FOLDERS: Hook[Callable[[ParticipantSpec], bool]] = Hook("actors", "participant_hooks", "restores_folders")
+"""Whether people back up, move and restore a participant's folder, so that its vote may be an old copy."""
 
 
 @dataclass(frozen=True)
@@ -149,7 +151,7 @@ class ParticipantRuntime:
             spec.name,
             event_log.add,
             spec.checkpoint.first_timeline,
-            notices_copies=spec.mesh.hosted,
+            notices_copies=any(restores(spec) for restores in _RESTORES_FOLDERS.all()),
         )
         self._first_stage = spec.stage.index
         """The stage with which the run has begun; -1 for a participant that joins."""
@@ -203,8 +205,6 @@ class ParticipantRuntime:
             rng,
             self._broken,
         )
-        if spec.layout.reserved_stages:
-            self.gossip.core.doubt(lambda record: is_contributor_ticket(record.ticket, record.group))
         self._peers = PeerLinks(
             self.gossip, self.transport, self.shards.resolve, self._spawn, self.handle, event_log.add, send_limits(spec)
         )
@@ -459,12 +459,13 @@ class ParticipantRuntime:
         self.handle(events.SaveAndStop(reason) if saves else events.StopRequested(reason, failed))
 
     def leave(self, reason: str) -> None:
-        """Leave the run as soon as it can go on without this participant. In a hosted run, go away for a while."""
+        """Leave the run as soon as it can go on without this participant. A member that returns only goes away."""
         if self.spec.mesh.hands_over:
             self.interrupt(reason)
             return
-        if self._steps is None and self.spec.mesh.hosted:
-            self.log.left(reason)
+        if self._steps is None:
+            for extension in self.extensions:
+                extension.left_before_begin(reason)
         if self.log.ended_at is None:
             self.gossip.update(state=MemberState.DRAINING)
         if isinstance(self.keeping, NodeKeeping):
@@ -563,6 +564,11 @@ class ParticipantRuntime:
         return RunPhase.SERVING if phase is RunPhase.TRAINING and not self.spec.trains else phase
 
     @property
+    def waits_alone(self) -> bool:
+        """Whether it waits for other participants without a limit."""
+        return any(extension.waits_alone for extension in self.extensions)
+
+    @property
     def alone(self) -> bool:
         """Whether no participant that serves a stage of the run can be reached."""
         return self._peers.alone
@@ -585,7 +591,7 @@ class ParticipantRuntime:
         context = self._steps.protocol.context
         mesh = self.spec.mesh
         members = list(context.view.members)
-        if mesh.participants and not (mesh.joins or mesh.hosted):
+        if mesh.participants and self.spec.site.chooses_start:
             members = [member for member in members if member.name in mesh.participants]
         candidates = [member.peer_id for member in members if member.peer_id in context.peers.reachable]
         guests = set(context.decision.tickets.values())
@@ -621,7 +627,10 @@ class ParticipantRuntime:
 
     def status(self) -> MeshStatus:
         """Return the state of the whole run as this participant sees it."""
-        return describe_run(self, self.protocol, self.keeping.copies if self.keeping is not None else None)
+        status = describe_run(self, self.protocol, self.keeping.copies if self.keeping is not None else None)
+        for extension in self.extensions:
+            status = extension.describe(status)
+        return status
 
 
 def _is_for_keepers(message: object) -> bool:

@@ -302,10 +302,11 @@ class SealedStore:
         began = clock()
         told = ""
         again_s = ASK_AGAIN_S
-        begins_run = first and not (context.decision.rollbacks or self.spec.mesh.hosted)  # hosted runs wait for people
+        awaits_people = context.setup.members_return  # trustees are then switched off for hours, like the members
+        begins_run = first and not (context.decision.rollbacks or awaits_people)
         while is_awaited():
             waited_s = clock() - began
-            if answers is not None and answers.has_wrong_shares and self.spec.mesh.hosted and waited_s >= again_s:
+            if answers is not None and answers.has_wrong_shares and awaits_people and waited_s >= again_s:
                 wanted = (await asyncio.to_thread(load_keys, store, manifest)).of_layers(layers)
                 answers = None
                 again_s = 2 * waited_s
@@ -325,7 +326,7 @@ class SealedStore:
                 raise SealedError(f"it is sealed, and after {waited_s:.0f} s {why}. See `tessera trustee run`.")
             if why != told and (is_refused or waited_s >= min(QUIET_S, limit_s)):
                 off = 0
-                if self.spec.mesh.hosted and answers is not None and not answers.refusals:
+                if awaits_people and answers is not None and not answers.refusals:
                     off = wanted.terms.threshold - len(answers.shares)
                 self.report(TrusteesAwaited(self.spec.name, manifest.id.commit, told := why, off))
             if waited_s >= limit_s:

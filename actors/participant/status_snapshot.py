@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import islice
@@ -124,7 +123,6 @@ def describe_run(
         without_stand_in=without_stand_in(protocol.context) if protocol and protocol.started else (),
         disputes=_disputes(protocol.context) if protocol else (),
         view_decision=changes[-1].decision.reference if changes else "",
-        hosted=spec.mesh.hosted,
         stages=spec.layout.stages,
         away=_away(spec, core, protocol),
         without_stage=tuple(sorted(one.name for one in _present(core) if one.stage < 0)),
@@ -138,9 +136,6 @@ def describe_run(
         config_hash=spec.config_hash,
         not_steerable=why_not_steerable(protocol.context) if protocol else "it has not begun to train yet",
         contributors=_contributors(protocol.context) if protocol else (),
-        is_open=bool(spec.layout.reserved_stages),
-        revoked=tuple(core.revoked) if spec.layout.reserved_stages else (),
-        round_work=_round_work(runtime.log.records) if spec.layout.reserved_stages else {},
         awaited=_awaited(protocol) if protocol else None,
         has_one_owner=has_one_owner(spec.site, spec.layout, spec.checkpoint)
         and not any(record.ticket for record in core.records.values()),
@@ -153,15 +148,6 @@ def _awaited(protocol: StepProtocol) -> AwaitedStatus | None:
         return None
     disks = {stage: lab_names(protocol.context, peers) for stage, peers in message.disks.items()}
     return AwaitedStatus(disks, lab_names(protocol.context, message.for_checkpoint))
-
-
-def _round_work(records: Sequence[CommitRecord]) -> dict[str, int]:
-    work: Counter[str] = Counter()
-    for record in reversed(records):
-        if (record.era, record.slot) != (records[-1].era, records[-1].slot):
-            break
-        work.update({name: len(indices) for name, indices in record.counted.items()})
-    return dict(work)
 
 
 def _contributors(context: StepContext) -> tuple[ContributorStatus, ...]:
@@ -188,7 +174,7 @@ def _away(spec: ParticipantSpec, core: Membership, protocol: StepProtocol | None
     stages = {name: stage for name, stage, _ in spec.places}
     if protocol is not None and protocol.started:
         context = protocol.context
-        earlier = [one.decision for one in context.proofs.view_changes] if spec.mesh.hosted else []
+        earlier = [one.decision for one in context.proofs.view_changes] if context.setup.members_return else []
         known: list[MemberRecord | Voter] = [*core.records.values()]
         known += [member for decision in (*earlier, context.decision) for member in decision.members]
         for one in known:

@@ -53,6 +53,12 @@ def free_memory() -> FreeMemory:
     return FreeMemory(available_memory(), gpus, all(card.capability >= BF16_CAPABILITY for card in cards))
 
 
+_REPLICA_COUNTS: Hook[Callable[[Sections], tuple[int, int] | None]] = Hook("actors", "shard_hooks", "replica_counts")
+"""See `_replica_counts`; None if `layout.replicas` says it."""
+_SPARES_HOLDERS: Hook[Callable[[ParticipantSections], bool]] = Hook("actors", "shard_hooks", "spares_holders")
+"""Whether the holder of a large stage never has to compute it."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Shortage:
     """Something that is too small for the participants that will use it."""
@@ -78,7 +84,8 @@ def holder_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool = 
     run = dataclasses.replace(run, layout=layout, train=train)
     steps = StepSections(**StepSections.taken_from(run))
     is_lean = not on_gpu and holds_lean(run, run.local.compute_type(run.model.dtype, has_bf16=False))
-    if is_lean and steps.has_flowing_rounds and is_large_stage(run, stage) and not run.shares_shards:
+    is_spared = any(spares(run) for spares in _SPARES_HOLDERS.all())
+    if is_lean and is_spared and is_large_stage(run, stage) and not run.shares_shards:
         return stage_memory(run, stage, on_gpu=False, only_holds=True)
     estimate = member_memory(run, stage, on_gpu=on_gpu)
     if steps.spares_disks:  # its averages are on the disk
@@ -100,9 +107,15 @@ def member_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool) -
     return estimate
 
 
+def _replica_counts(run: Sections) -> tuple[int, int]:
+    """Return the fewest replicas that a stage may have, and the number for which its averages are sized."""
+    offered = (counts(run) for counts in _REPLICA_COUNTS.all())
+    return next(filter(None, offered), (run.layout.replicas, run.layout.replicas))
+
+
 def most_in_flight(run: Sections) -> int:
-    """Return how many microbatches a replica may have in flight. In an open run, it may have its stage for itself."""
-    fewest = 1 if run.layout.reserved_stages else run.layout.replicas
+    """Return how many microbatches a replica may have in flight."""
+    fewest, _ = _replica_counts(run)
     return min(schedule_of(run.train).in_flight(run.layout.stages), math.ceil(run.train.num_microbatches / fewest))
 
 
@@ -118,8 +131,7 @@ def stage_memory(
     """Return what each shard of a stage needs with these settings."""
     train = run.train
     layout = run.layout
-    # In an open run, a replica may share its stage, however many founders there are.
-    replicas = 2 if layout.reserved_stages else layout.replicas
+    _, replicas = _replica_counts(run)
     flying = most_in_flight(run)
     work = Microbatches(
         train.microbatch_size, train.seq_len, 1 if only_holds else flying, schedule_of(train).weights_apart

@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from actors.steps.consensus.proof import Signatures
 from actors.steps.member.leader import Leader
 from actors.steps.member.leader_election import LeaderElection
+from actors.steps.member.run_stop import RunStop
+from actors.steps.member.self_report import SelfReport
 from actors.steps.rounds.kind import RoundKind
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.stage_worker import StageWorker
@@ -43,6 +45,9 @@ class Extension:
     """Builds the parts that handle its messages and timers. They see every hook, like those of the core."""
     round_kinds: tuple[RoundKind, ...] = ()
     """Each takes the place of exact rounds in the steps to which it applies."""
+    self_report: type[SelfReport] | None = None
+    run_stop: type[RunStop] | None = None
+    """Subclasses that take the place of these parts. Only one extension may replace each."""
 
 
 _EXTENDERS: Hook[Callable[[StepContext], Extension | None]] = Hook("actors.steps", "step_hooks", "extend")

@@ -149,7 +149,8 @@ class StepProtocol:
         self._quorum = quorum = Quorum(context)
         self._leader = leader = Leader(context, saver, kinds)
         election = LeaderElection(context, leader, quorum)
-        report = SelfReport(context, worker, lambda: averaging.progress)
+        report_class = next((extension.self_report for extension in extensions if extension.self_report), SelfReport)
+        report = report_class(context, worker, lambda: averaging.progress)
         pauses = [PauseSnapshots(context)] if setup.members_return or setup.sites_return else []
         departure = GoingAway(context, report, *pauses) if setup.members_return else Departure(context, report)
         decisions = DecisionLog(context, leader, departure)
@@ -163,6 +164,7 @@ class StepProtocol:
         copied_vote = CopiedVote(context, leader, election, quorum, report, is_copy=is_copy)
         copies = [copied_vote] if is_copy or setup.members_return else []
         self._awaited_labs = AwaitedLabs(context)
+        stop_class = next((extension.run_stop for extension in extensions if extension.run_stop), RunStop)
 
         core = CoreParts(worker, averaging, leader, election, signatures)
         # Every part sees each hook. `ORDER` in dispatcher.py has the pairs whose order matters.
@@ -190,7 +192,7 @@ class StepProtocol:
             FaultKeeper(context, leader.may_return),
             *(part for extension in extensions for part in extension.parts(core)),
             *([self._awaited_labs] if setup.members_return else []),
-            RunStop(context, saver, leader),
+            stop_class(context, saver, leader),
             weights,
             WeightProvider(context),
             HoldingRecord(context),

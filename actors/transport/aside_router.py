@@ -118,13 +118,13 @@ class AsideRouter:
         if self.table.is_linked(peer_id):
             self.table.links[peer_id].tell(message)
             return True
-        return self.table.is_large and self._pass_on(self.envelopes.seal(peer_id, message))
+        return self.table.uses_overlay and self._pass_on(self.envelopes.seal(peer_id, message))
 
     def tell_gossip(self, peer_id: str, data: bytes, *, has_address: bool) -> bool:
         """Send gossip to a member, unless a connection to its address is the better way; return whether it was sent."""
         if self.table.is_crowded and self.table.is_linked(peer_id):
             return self.tell(peer_id, LinkGossip(data))
-        if has_address and (not self.table.is_large or self.table.own_id in self.table.overlay.public):
+        if has_address and (not self.table.uses_overlay or self.table.own_id in self.table.overlay.public):
             return False
         if has_address and not self.table.overlay.answering_relays(self.table.own_id, self.table.quiet_s):
             return False  # others may not know this participant, and then take no envelope from it

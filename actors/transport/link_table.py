@@ -66,7 +66,7 @@ class LinkTable:
         self._ticker = self._loop.create_task(self._tick())
 
     @property
-    def is_large(self) -> bool:
+    def uses_overlay(self) -> bool:
         """Whether there are too many members for a link between each two."""
         return len(self.links) >= self._profile.full_mesh
 
@@ -116,7 +116,7 @@ class LinkTable:
         link.on_unwanted()
 
     def _choose_permanent(self) -> None:
-        kept = self._kept.permanent(self.overlay, self._silent) if self.is_large else self.links
+        kept = self._kept.permanent(self.overlay, self._silent) if self.uses_overlay else self.links
         for peer_id, link in self.links.items():
             link.set_permanent(permanent=peer_id in kept)
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 EXTENSIONS = (
     "actors.club",
     "actors.inference",
+    "actors.open_run",
     "actors.steps.large_mesh",
     "actors.steps.open_run",
     "orchestrator.club",

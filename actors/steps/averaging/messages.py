@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.schema import Channel, StepMessage
+from sharding.config import AveragingConfig
 
 
 class AllReducePhase(StrEnum):
@@ -66,3 +67,7 @@ class RequestedChunk:
     def rounded_chunk(self) -> int | None:
         """The number of the chunk, if its values may be rounded; None if they are always float32."""
         return None
+
+    def may_be_requested(self, averaging: AveragingConfig) -> bool:
+        """Whether a run with these settings ever asks for this message."""
+        return False

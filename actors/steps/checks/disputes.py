@@ -54,7 +54,7 @@ class Disputes(Part):
         Among strangers, a dispute must not end the run, because anybody could cause one.
         """
         context = self._context
-        return context.setup.is_trusted and len(context.view.replicas(stage)) <= accusers_needed(context.decision)
+        return context.is_trusted and len(context.view.replicas(stage)) <= accusers_needed(context.decision)
 
     def agreed(self, peer: str) -> None:
         """A twin has confirmed a member's pass."""
@@ -84,7 +84,7 @@ class Disputes(Part):
         if any(heard) and self._is_news(peer) and peer not in context.checks.evidence:
             dispute = Dispute(peer, others[:MAX_NAMED], of_parts, in_round)
             self._tell_owner(context.me.peer_id, dispute)
-            send = context.send_voters if context.is_large else context.send_members
+            send = context.send_members if context.mesh.rules.spreads_disputes else context.send_voters
             send(dispute)
 
     def _is_news(self, peer: str) -> bool:

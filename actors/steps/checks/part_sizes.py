@@ -257,7 +257,7 @@ class PartSizes:
             return math.isinf(part.norm)
         largest = max(largest_like(one, part.count, part.steps, part.length) for one in known)
         together = sum(largest_like(one, part.count, part.steps, part.length) for one in others)
-        allowed = MOST * largest if self._context.setup.is_trusted else min(together, MOST * largest)
+        allowed = MOST * largest if self._context.is_trusted else min(together, MOST * largest)
         limit = max(LEAST * largest, allowed, LEAST * max(repeated, default=0.0))
         is_small = part.norm < SMALL * min(smallest_like(one, part.count) for one in known)
         is_large = part.norm > limit and (math.isinf(part.norm) or self._knows_whole_rounds(known))

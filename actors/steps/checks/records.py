@@ -97,7 +97,7 @@ class Records(Part):
 
     def is_exempt(self, message: Forward | Backward) -> bool:
         """Whether a message belongs to a microbatch that nobody signs. Its first stage decides that."""
-        if message.signed or not self._context.setup.is_trusted:
+        if message.signed or not self._context.is_trusted:
             return False
         if isinstance(message, Backward):
             return self._began_with_twins is not True and message.index not in self._open

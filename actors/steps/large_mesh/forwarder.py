@@ -18,7 +18,7 @@ from actors.steps.consensus.schema import Channel, Message
 from actors.steps.large_mesh.envelopes import Envelopes, SignedItems, registry_of
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
 from actors.steps.large_mesh.paths import DIRECT, Paths
-from actors.steps.large_mesh.tree import MAX_LEVELS, Tree, tag_of
+from actors.steps.large_mesh.tree import MAX_LEVELS, Tree, is_large, tag_of
 from actors.steps.shared.effects import EVERYONE, Effect, Send
 from actors.steps.shared.step_state import StepContext
 from actors.transport.wire.errors import WireError
@@ -77,7 +77,7 @@ class Forwarder:
         far = [place for place, effect in enumerate(effects) if type(effect) is Send and self._is_far(effect)]
         if far or self._confirms_now:
             effects = self._with_envelopes(effects, far)
-        is_needed = (context.is_large or self._paths.has_unconfirmed) and not (context.finished or context.failed)
+        is_needed = (is_large(context) or self._paths.has_unconfirmed) and not (context.finished or context.failed)
         if is_needed and not context.timeouts.is_running(("forward",)):
             context.timeouts.after(context.now, ("forward",), context.setup.heartbeat_s, "")
         return effects
@@ -106,7 +106,7 @@ class Forwarder:
         if send.to == EVERYONE:
             return True
         assert isinstance(message, Message)
-        if message.channel is not Channel.CONTROL or message.is_direct or not context.is_large:
+        if message.channel is not Channel.CONTROL or message.is_direct or not is_large(context):
             return False
         if context.view.has_vote(send.to) and context.view.has_vote(context.me.peer_id):
             return False
@@ -335,7 +335,7 @@ class Forwarder:
     def _probe(self, attempt: int) -> None:
         context = self._context
         leader = self._context.leader.peer_id
-        is_below = context.is_large and context.paxos.is_admitted and context.me.peer_id not in self.tree.voters
+        is_below = is_large(context) and context.paxos.is_admitted and context.me.peer_id not in self.tree.voters
         if is_below and leader in context.peers.reachable:
             request = self._encoded(DecisionRequest(context.decision.slot))
             context.out += self._paths.send(leader, [request], repeats=True, attempt=attempt)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from actors.steps.consensus.proof import Signatures
@@ -10,19 +10,40 @@ from actors.steps.extension import CoreParts, Extension
 from actors.steps.large_mesh import grid
 from actors.steps.large_mesh.forwarder import Forwarder
 from actors.steps.large_mesh.lanes import LaneChoice
+from actors.steps.large_mesh.member import SparseReport, SparseStop
 from actors.steps.large_mesh.messages import Arrived, Relayed, Spread
+from actors.steps.large_mesh.tree import is_large
+from actors.steps.recovery.chunk_fetch import MAX_PROVIDERS
 from actors.steps.sender_rules import all_rules
 from actors.steps.shared.effects import EVERYONE, Effect, Send
 from actors.steps.shared.part import Part, on_message, on_timer
-from actors.steps.shared.policies import MeshPolicy
+from actors.steps.shared.policies import MeshPolicy, MeshRules
 from actors.steps.shared.route_choice import RouteChoice
 from actors.steps.shared.step_state import StepContext
+
+LARGE_MESH = MeshRules(
+    broadcast_gap=1.1,  # a message that takes the tree costs every member a signature
+    report_delay=1.0,
+    change_window=0.1,  # with less, the reports pile up while the leader plans
+    max_collectors=3,
+    repeats_messages=True,  # see `paths.py`
+    tells_all_of_stores=False,
+    spreads_disputes=False,
+    keeps_replaced_state=True,
+    records_all_profiles=False,
+    verifies_receipts=False,  # that would take half a second for each commit
+    carries_reports=True,
+    cuts_orders=True,
+    outlasts_losses=True,  # somebody is always leaving
+)
+LARGE_STAGE_PROVIDERS = 24
+REPLICAS_A_PROVIDER = 2
 
 
 def extend(context: StepContext) -> Extension:
     """Put the policy of large meshes into the context."""
     mesh = context.mesh = LargeMesh(context)
-    return Extension(mesh.parts)
+    return Extension(mesh.parts, self_report=SparseReport, run_stop=SparseStop)
 
 
 class LargeMesh(MeshPolicy, Part):
@@ -47,7 +68,46 @@ class LargeMesh(MeshPolicy, Part):
 
     @property
     def is_large(self) -> bool:
-        return len(self._context.view.members) > self._context.setup.max_links
+        """Whether the present view has too many members for a link between each two."""
+        return is_large(self._context)
+
+    @property
+    def rules(self) -> MeshRules:
+        return LARGE_MESH if self.is_large else super().rules
+
+    # Who is told, and who is asked
+
+    def member_addresses(self, reachable: Iterable[str]) -> Iterable[str]:
+        if not self.is_large:
+            return reachable
+        me = self._context.me.peer_id
+        return (EVERYONE, me) if me in self._context.view.peers else (EVERYONE,)
+
+    def decision_addresses(self, before: frozenset[str], after: frozenset[str], others: set[str]) -> list[str]:
+        """Forwarders pass a decision on by the view before it, and its leader by the one after it."""
+        if not self.is_large:
+            return super().decision_addresses(before, after, others)
+        return [EVERYONE, *sorted((before ^ after) & others)]
+
+    def abort_addresses(self, known: list[str]) -> list[str]:
+        """The tree reaches the members, and the voters tell those that are none."""
+        if not self.is_large:
+            return known
+        view = self._context.view
+        if not view.has_vote(self._context.me.peer_id):
+            return [EVERYONE]
+        return [EVERYONE, *(peer for peer in known if peer not in view.peers)]
+
+    def state_providers(self, able: list[str], needed: Sequence[str], turn: int) -> list[str]:
+        if not self.is_large:
+            return able
+        count = max(MAX_PROVIDERS, min(LARGE_STAGE_PROVIDERS, len(able) // REPLICAS_A_PROVIDER))
+        return [*needed, *self._context.some_of([peer for peer in able if peer not in needed], count, turn)]
+
+    def weight_providers(self, unanswered: list[str], offers: int, turn: int) -> list[str]:
+        if not self.is_large:
+            return unanswered
+        return self._context.some_of(unanswered, max(0, MAX_PROVIDERS - offers), turn)
 
     # Links
 

@@ -5,13 +5,12 @@
 
 The step under way is given up, but a round of local steps ends with it and is committed first. Without a quorum nothing
 can be committed, so no leader is awaited. As with `Abort`, members follow when more voters say so than may lie, and
-guests have no say. In a hosted run the word of the host suffices, also while it waits for a vote.
+guests have no say. Where members return, the word of the host suffices, also while it waits for a vote.
 """
 
 from __future__ import annotations
 
 import math
-import zlib
 from dataclasses import replace
 
 from actors.run_events.checkpoints import CheckpointNotWritten
@@ -26,7 +25,6 @@ from actors.steps.shared.events import SaveAndStop
 from actors.steps.shared.part import Part, on_event, on_message, on_timer
 from actors.steps.shared.step_state import StepContext
 
-SPEAKERS_GROWTH = 16
 MISSING_HEARTBEATS = 3
 """Heartbeats for which a stop waits for a stage that cannot be reached."""
 
@@ -53,8 +51,6 @@ class RunStop(Part):
         """Members that a user has asked -> when they last said so."""
         self._words: dict[str, tuple[Stopping, float]] = {}
         """Members that a user has asked -> what they last said, and when."""
-        self._unheard = 0
-        """Announcements in a row that too few others have made, too."""
         self._commit: int | None = None
         """The commit whose checkpoint this participant has ordered."""
         self._saved_in = -1
@@ -88,30 +84,15 @@ class RunStop(Part):
         context.timeouts.after(context.now, ("stop",), context.setup.heartbeat_s, "")
 
     def _announce(self) -> None:
+        slot = self._context.decision.slot
+        self._spread(Stopping(slot, self._reason, save=self._saved_in == slot >= 0))
+
+    def _spread(self, word: Stopping) -> None:
         """Tell all, also those that wait for a vote. One that has not said whether it has a store may be too old."""
         context = self._context
-        slot = self._context.decision.slot
-        word = Stopping(slot, self._reason, save=self._saved_in == slot >= 0)
-        if context.is_large:
-            self._announce_to_many(word)
-            return
         for peer in sorted(context.peers.reachable):
             understands = peer == context.me.peer_id or peer in context.peers.stores
-            context.send(peer, word if understands else DecisionRequest(slot))
-
-    def _announce_to_many(self, word: Stopping) -> None:
-        """All members may be asked. So ever more of them tell all, until enough have; the rest tell the leader."""
-        context = self._context
-        me = self._context.me.peer_id
-        since = context.now - 2 * context.setup.heartbeat_s
-        others = [peer for peer, (said, at) in self._words.items() if said == word and at >= since and peer != me]
-        self._unheard = 0 if len(others) > context.view.tolerated else self._unheard + 1
-        one_in = len(context.view.members) // SPEAKERS_GROWTH ** min(self._unheard, 8)
-        if self._unheard and (context.view.has_vote(me) or zlib.crc32(me.encode()) % max(1, one_in) == 0):
-            context.send_members(word)
-        else:
-            for peer in sorted({me, context.leader.peer_id}):
-                context.send(peer, word)
+            context.send(peer, word if understands else DecisionRequest(word.slot))
 
     @on_message(Stopping)
     def stopping(self, peer: str, message: Stopping) -> None:
@@ -225,7 +206,12 @@ class RunStop(Part):
         context = self._context
         if why_not_saved and context.saved.newest_checkpoint[1] < context.step:
             context.notify(CheckpointNotWritten(context.step, why_not_saved))
-        for peer in () if why_not_saved or context.is_large else sorted(context.peers.reachable):
-            if is_guest(context, peer):  # this Abort may overtake another member's announcement of the checkpoint
-                self._saver.peer_up(peer)
+        if not why_not_saved:
+            self._tell_guests_of_checkpoint()
         context.fail(self._reason, stopped=True)
+
+    def _tell_guests_of_checkpoint(self) -> None:
+        """This member's `Abort` may overtake another member's announcement of the checkpoint."""
+        for peer in sorted(self._context.peers.reachable):
+            if is_guest(self._context, peer):
+                self._saver.peer_up(peer)

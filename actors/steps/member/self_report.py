@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -16,7 +15,6 @@ from actors.steps.consensus.planned_route import Attempt
 from actors.steps.consensus.room import COUNTED
 from actors.steps.recovery.checkpoint_messages import StoreAccess
 from actors.steps.rounds.stage_worker import StageWorker
-from actors.steps.shared.checkpoint_rules import has_store, is_guest, writers
 from actors.steps.shared.effects import Departed
 from actors.steps.shared.founders import holders_of, is_contributor
 from actors.steps.shared.part import Part, on_message, on_timer
@@ -24,9 +22,6 @@ from actors.steps.shared.step_state import StepContext
 
 MOST_TOLD = 16
 """Unusable checkpoints that a report lists."""
-STORE_TIMEOUTS = 3
-"""Minimum timeouts between two `StoreAccess` to all, if the view has changed; else ten times as many."""
-REVIEW_HEARTBEATS = 0.25
 ASKED = 3
 """Replicas that a joiner asks besides a committee, and other participants if it knows of no voter that it can reach."""
 FEW_PEERS = 8
@@ -63,9 +58,6 @@ class SelfReport(Part):
         self._missed: frozenset[str] = frozenset()
         """Members that the last report has called unreachable."""
         self._requests = 0
-        self._told_of_store: set[str] = set()
-        self._store_told = (-math.inf, -1)
-        """When and in which view all were last told whether this member has a store."""
         self._denied = ""
         self._denied_by: set[str] = set()
         """Participants that say that a request will always be denied."""
@@ -104,20 +96,17 @@ class SelfReport(Part):
         return packed_report(context, self._worker.kinds.current.told(report))
 
     def unreachable(self) -> tuple[str, ...]:
-        """Members that this participant cannot reach. In a large mesh, gossip tells the leader who is gone."""
+        """Members that this participant cannot reach."""
         context = self._context
-        missed = context.view.peers - context.peers.reachable
-        return tuple(sorted(missed.difference(context.peers.gone) if context.is_large else missed))
+        return tuple(sorted(context.view.peers - context.peers.reachable))
 
     def peer_up(self, peer: str) -> None:
         """The leader may have missed the last report; a member may let this participant in."""
         context = self._context
         asking = context.timeouts.is_running(("join",))
-        if asking and (context.peers.presumed or context.is_large):
+        if asking and context.peers.presumed:
             return  # the timer asks in a mesh whose links form on demand
-        if context.is_large and context.paxos.is_admitted:
-            self._review_soon(peer)
-        elif asking and len(context.peers.reachable) > FEW_PEERS and (request := self._request()) is not None:
+        if asking and len(context.peers.reachable) > FEW_PEERS and (request := self._request()) is not None:
             for to in sorted({peer, context.leader.peer_id} & context.peers.reachable - {context.me.peer_id}):
                 context.send(to, request)
         elif not context.paxos.is_admitted or context.view.member(peer) is not None:
@@ -126,28 +115,7 @@ class SelfReport(Part):
     def peer_lost(self, peer: str) -> None:
         """Tell the leader whom this member cannot reach."""
         context = self._context
-        self._told_of_store.discard(peer)
-        if context.is_large:
-            self._review_soon(peer)
-        elif context.paxos.is_admitted and peer != context.leader.peer_id and context.view.member(peer) is not None:
-            self.send()
-
-    def _review_soon(self, peer: str) -> None:
-        """Many peers may come or go at once: one report tells of all, and none is needed for a death."""
-        context = self._context
-        peers = self._context.peers
-        is_missed = peer in context.view.peers and peer not in peers.reachable and peer not in peers.gone
-        if (
-            is_missed != (peer in self._missed)
-            and peer not in peers.gone
-            and not context.timeouts.is_running(("missed",))
-        ):
-            context.timeouts.after(context.now, ("missed",), REVIEW_HEARTBEATS * context.setup.heartbeat_s, "")
-
-    @on_timer("missed")
-    def review(self, timer: str, text: str) -> None:
-        """Tell the leader if other members cannot be reached than it was told."""
-        if self._context.paxos.is_admitted and self._missed != frozenset(self.unreachable()):
+        if context.paxos.is_admitted and peer != context.leader.peer_id and context.view.member(peer) is not None:
             self.send()
 
     def slot_begun(self) -> None:
@@ -155,7 +123,6 @@ class SelfReport(Part):
         context = self._context
         if context.paxos.is_admitted:
             context.timeouts.cancel(("join",))
-            self._tell_of_store()
             record = context.decision.record
             held = context.held
             is_outdated = (
@@ -206,8 +173,6 @@ class SelfReport(Part):
             context.timeouts.after(context.now, ("join",), context.setup.heartbeat_s, "")
             for peer in self._to_ask():
                 context.send(peer, request)
-            if (word := self._store_access()) is not None:
-                context.send_voters(word)
 
     def _to_ask(self) -> list[str]:
         """Return all that can be reached, or among many the voters and a few others, in turn."""
@@ -223,36 +188,6 @@ class SelfReport(Part):
         others = [] if context.has_quorum else sorted(here)
         asked = (context.some_of(peers, ASKED, self._requests) for peers in (replicas, others))
         return sorted({*voters}.union(*asked, here.intersection(holders_of(context, me.stage))))
-
-    def _store_access(self) -> StoreAccess | None:
-        """Return what others have to be told in a large mesh; None if `has_store` guesses it, or nobody has a store."""
-        context = self._context
-        is_sealed = self._context.setup.checkpoint.is_sealed
-        own = has_store(context, context.me.peer_id)
-        if is_contributor(context, context.me.peer_id):
-            return None
-        if not (context.is_large and (own or is_sealed or context.saved.newest_checkpoint[1] >= 0)):
-            return None
-        is_guessed = context.paxos.is_admitted and own == (is_sealed or not is_guest(context, context.me.peer_id))
-        return None if is_guessed else StoreAccess(own)
-
-    def _tell_of_store(self) -> None:
-        """Tell the leader, and all if they count on this member to write. Again later, as they join and restart."""
-        context = self._context
-        if (word := self._store_access()) is None:
-            return
-        told_at, told_in = self._store_told
-        me = context.me.peer_id
-        timeouts = STORE_TIMEOUTS if told_in != context.view.number else 10 * STORE_TIMEOUTS
-        if context.now >= told_at + timeouts * context.setup.min_timeout_s and (
-            context.setup.checkpoint.is_sealed
-            or me in writers(context, (one.peer_id for one in context.view.replicas(context.me.stage)))
-        ):
-            self._store_told = (context.now, context.view.number)
-            context.send_members(word)
-        elif context.leader.peer_id not in self._told_of_store:
-            self._told_of_store.add(context.leader.peer_id)
-            context.send(context.leader.peer_id, word)
 
     @on_message(StoreAccess)
     def store_access(self, peer: str, message: StoreAccess) -> None:
@@ -278,7 +213,7 @@ class SelfReport(Part):
     @property
     def needed(self) -> bool:
         """Whether no voter serves this stage. Then a participant that holds its parameters must not leave, voter or
-        not. In a hosted run it takes them along, and brings them back."""
+        not. One that returns takes them along, and brings them back."""
         context = self._context
         if context.setup.members_return:
             return False

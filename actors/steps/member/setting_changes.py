@@ -23,7 +23,7 @@ class SettingChanges(Part):
         super().__init__(context)
         self._leader = leader
         self._known_to: dict[str, int] = {}
-        """In a club, the number of the newest order that each voter has found in its log."""
+        """The number of the newest order that each voter has passed on; see `ChangePolicy.proves_itself`."""
 
     @on_message(ChangeSettings)
     def ordered(self, peer: str, message: ChangeSettings) -> None:
@@ -33,7 +33,7 @@ class SettingChanges(Part):
             context.ignore("a change of settings that is not the owner's, or not the next one")
             return
         context.pass_to_voters(peer, message)
-        if context.setup.hosted:  # a proposal would stall the run until a quorum has the log's entry
+        if not context.setup.changes.proves_itself:
             if context.view.has_vote(peer):
                 self._known_to[peer] = message.order.number
             knowing = sum(self._known_to.get(voter.peer_id) == message.order.number for voter in context.view.voting)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from actors.run_events.flow import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.contributors import is_contributor_ticket
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.extension import Extension
@@ -24,6 +25,9 @@ from actors.steps.shared.step_state import MAX_REASON, StepContext
 
 MAX_DETAIL = 100
 """Characters of a broken sender rule that a member's owner is told."""
+FETCH_TIMEOUTS = 10
+FETCH_BYTES_PER_S = 4e6
+"""A founder has this many minimum timeouts, and the time at this rate, to fetch its stage from contributors."""
 
 
 def open_run(context: StepContext) -> Extension:
@@ -39,6 +43,9 @@ def open_run(context: StepContext) -> Extension:
 
 class OpenRunTrust(OpenRunState, Part):
     """Believes founders, and contributors only as far as founders' measurements or other witnesses bear them out."""
+
+    takes_word = False
+    custodian = "founder"
 
     def __init__(self, context: StepContext) -> None:
         OpenRunState.__init__(self)
@@ -72,6 +79,50 @@ class OpenRunTrust(OpenRunState, Part):
             context.notify(WorkLeftOut(message.step, context.me.name, message.reason[:MAX_REASON]))
         else:
             context.ignore("a notice from a participant that does not lead")
+
+    # Whom the run relies on
+
+    def is_contributor(self, peer: str) -> bool:
+        """A participant's certificate says so until a decision has assigned it a stage."""
+        context = self._context
+        if peer == context.me.peer_id:
+            return is_contributor_ticket(context.setup.ticket, context.setup.group)
+        peers = context.peers
+        by_certificate = is_contributor_ticket(peers.tickets.get(peer, ""), peers.groups.get(peer, ""))
+        return peer in context.decision.contributors or (by_certificate and peer not in context.decision.assignments)
+
+    def founders_among(self, peers: Iterable[str]) -> list[str]:
+        return [peer for peer in peers if not self.is_contributor(peer)]
+
+    def preferred_workers(self, workers: Iterable[str]) -> list[str]:
+        return self.founders_among(workers)
+
+    def may_change_stage(self, peer: str) -> bool:
+        """The last founder of a stage may not."""
+        view = self._context.view
+        member = view.member(peer)
+        if member is None:
+            return True
+        return self.founders_among(replica.peer_id for replica in view.replicas(member.stage)) != [peer]
+
+    def honours_admission(self, timeline: int) -> bool:
+        return timeline == self._context.setup.first_timeline
+
+    def stages_missing(self, missing: Sequence[int]) -> None:
+        """Give a founder that is back some time to fetch its stage. Contributors may say for ever that they have it."""
+        context = self._context
+        setup = context.setup
+        if setup.layout.has_holders:  # they have deadlines of their own
+            return
+        deadlines = context.times.fetch_ends_by
+        assigned = context.decision.assignments
+        back = {assigned[peer][-1] for peer in self.founders_among(assigned.keys() & context.peers.reachable)}
+        for stage in deadlines.keys() - back.intersection(missing):
+            del deadlines[stage]
+        for stage in back.intersection(missing):
+            limit_s = FETCH_TIMEOUTS * setup.min_timeout_s + setup.needs(stage) / FETCH_BYTES_PER_S
+            if (left := deadlines.setdefault(stage, context.now + limit_s) - context.now) > 0:
+                context.timeouts.after(context.now, ("lost",), min(left, setup.min_timeout_s), "")
 
     # What members say about each other
 

@@ -200,7 +200,7 @@ class MemberReports:
         corpus = [peer for peer, report in self.reports.items() if report.data_ok]
         strict = self.resets > MAX_RESETS
         workers = self.workers()
-        founders = founders_among(self._context, workers) if self._context.setup.layout.reserved_stages else []
+        founders = self._context.trust.preferred_workers(workers)
         stages = self.by_stage(workers)
         unreachable = self.reachability.judge(stages, self.unreachable, corpus, strict=strict)
         if self.reachability.giving_way:

@@ -114,11 +114,11 @@ class MicrobatchOrigin(Part):
             message.step_id, message.index, message.purpose, message.loss, message.route, message.tally
         )
         self._done[key] = self._untold[key] = done
-        # A large mesh batches the reports, for up to a heartbeat. The last one is never held back.
-        if not (context.is_large and (self._flying or self._queue)):
+        delay_s = context.mesh.rules.report_delay * context.setup.heartbeat_s
+        if not (delay_s and (self._flying or self._queue)):  # the last report is never held back
             self.tell_leader()
         elif not context.timeouts.is_running(("untold",)):
-            context.timeouts.after(context.now, ("untold",), context.setup.heartbeat_s, "")
+            context.timeouts.after(context.now, ("untold",), delay_s, "")
         self._fill()
 
     @on_timer("origin")

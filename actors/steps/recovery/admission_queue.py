@@ -104,8 +104,7 @@ class AdmissionQueue:
         """Whether a door has made a participant's ticket for an earlier start, also if the run is closed since."""
         context = self._context
         machine = MachineName.parse(context.peers.names.get(peer, "")) if peer in context.peers.tickets else None
-        is_open = bool(context.setup.layout.reserved_stages)
-        return machine is not None and not (is_open and machine.timeline == context.setup.first_timeline)
+        return machine is not None and not context.trust.honours_admission(machine.timeline)
 
     def waited_for_stage(self, peer: str) -> float:
         """Return the seconds since a participant first asked for a stage."""

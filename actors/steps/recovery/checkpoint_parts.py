@@ -69,8 +69,6 @@ class CheckpointProgress:
 # Which holders of a commit can write its checkpoint, and whose turn it is to complete it.
 
 
-COLLECTORS = 3
-"""In a large mesh, only the first writers of a stage hear of its parts, and complete it."""
 MAX_NAMED = 3
 """Replicas that a warning names."""
 
@@ -101,7 +99,10 @@ class CheckpointWriters:
 
     def first_of(self, progress: CheckpointProgress) -> list[str]:
         """Return the holders that may complete this stage, or the checkpoint, also after a few more have failed."""
-        return sorted({*progress.writers[: 2 * COLLECTORS], *list(progress.holders)[: 2 * COLLECTORS]})
+        most = self._context.mesh.rules.max_collectors
+        if most is None:
+            return list(progress.holders)
+        return sorted({*progress.writers[: 2 * most], *list(progress.holders)[: 2 * most]})
 
     def able(self, now: CheckpointProgress, peers: Iterable[str]) -> list[str]:
         """Return the holders that can be reached, serve the same stage, have a store, and have not lost the commit.
@@ -122,8 +123,14 @@ class CheckpointWriters:
         return peer in self.failed_at and self.failed_at[peer] >= since
 
     def collectors(self, now: CheckpointProgress, peers: Iterable[str]) -> list[str]:
-        """Return the able holders among these that hear of written parts; in a large mesh only the first few."""
-        return self.able(now, peers)[: COLLECTORS if self._context.is_large else None]
+        """Return the able holders among these that hear of written parts."""
+        return self.able(now, peers)[: self._context.mesh.rules.max_collectors]
+
+    def leaves_to_collectors(self, now: CheckpointProgress) -> bool:
+        """Whether only a few writers complete the stage, and this participant is not one of them."""
+        context = self._context
+        is_limited = context.mesh.rules.max_collectors is not None
+        return is_limited and context.me.peer_id not in self.collectors(now, now.writers)
 
     def is_our_turn(self, now: CheckpointProgress, peers: Iterable[str]) -> bool:
         """Whether it is this participant's turn: it is the first able holder, or those before it did not act."""
@@ -249,7 +256,7 @@ class PartWriting:
     def report(self, now: CheckpointProgress, part: int) -> None:
         """Send the receipt of one of this participant's parts to those that may finalize the stage."""
         receivers = now.writers
-        if self._context.is_large:  # envelopes are repeated until they arrive
+        if self._context.mesh.rules.repeats_messages:  # then each collector is told only once
             collectors = {*self._writers.collectors(now, now.writers), self._context.me.peer_id}
             receivers = sorted(collectors - now.told.get(part, set()))
             now.told[part] = collectors

@@ -132,7 +132,7 @@ class CheckpointSaver(Part):
 
         All members may have been off since a checkpoint that no decision names.
         """
-        if self._context.setup.members_return and self._context.setup.checkpoint_interval:
+        if self._context.setup.insists_on_checkpoints:
             self._lists_again = True
             self._context.out.append(effects.ListCheckpoints())
 
@@ -144,7 +144,7 @@ class CheckpointSaver(Part):
     def stores_changed(self) -> None:
         """Warn as soon as a stage has no replica with a store, and take over the parts of those without one."""
         context = self._context
-        if context.setup.checkpoint_interval and (context.paxos.is_voter or not context.is_large):  # who knows all
+        if context.setup.checkpoint_interval and (context.paxos.is_voter or context.mesh.rules.tells_all_of_stores):
             stages = {member.peer_id: member.stage for member in context.view.members}
             warned = self._warned
             self._warned = set(without_store(context, stages))
@@ -315,7 +315,7 @@ class CheckpointSaver(Part):
 
     def _repeat_later(self) -> None:
         setup = self._context.setup
-        if setup.orders_checkpoints and not self._context.is_large:
+        if setup.orders_checkpoints and not self._context.mesh.rules.repeats_messages:
             self._context.timeouts.after(self._context.now, ("repeat",), REPEAT_TIMEOUTS * setup.min_timeout_s, "")
 
     @on_timer("repeat")
@@ -338,7 +338,7 @@ class CheckpointSaver(Part):
         if self._is_uploading(save):
             self._await("stages" if save.written else "parts")
             return
-        if self._context.is_large and self._context.me.peer_id not in self._writers.collectors(save, save.writers):
+        if self._writers.leaves_to_collectors(save):
             self._await("parts")
             return
         self._context.notify(CheckpointDelayed(save.place[1], text))
@@ -384,7 +384,7 @@ class CheckpointSaver(Part):
         self._due = lost
         # An empty receipt tells the others that this participant cannot write its part.
         unable = PartWritten(*lost.place, lost.stage, lost.writers.index(me), b"")
-        for peer in self._writers.first_of(lost) if context.is_large else lost.holders:
+        for peer in self._writers.first_of(lost):
             if peer in context.peers.reachable and peer != me:
                 context.send(peer, unable)
 

@@ -43,8 +43,6 @@ from actors.steps.shared.step_state import StepContext
 
 # A home receives about ten times as fast as it sends, and a provider's uplink also carries its microbatches. So a
 # newcomer to a large stage asks more replicas, but leaves half of them to other newcomers.
-LARGE_STAGE_PROVIDERS = 24
-REPLICAS_A_PROVIDER = 2
 MAX_AHEAD = 16
 """The most averages that are buffered until they can be applied. With more, the fetch restarts with a newer state."""
 REQUEST_HEARTBEATS = 5
@@ -129,10 +127,8 @@ class StateFetcher(Part):
         self._asked_only_holders = bool(holders) and has_missed_several and not self._asked
         if self._asked_only_holders:
             providers = holders
-        elif context.is_large:
-            count = max(MAX_PROVIDERS, min(LARGE_STAGE_PROVIDERS, len(providers) // REPLICAS_A_PROVIDER))
-            always = self._always_asked(providers)
-            providers = always + context.some_of([peer for peer in providers if peer not in always], count, self._asked)
+        else:
+            providers = context.mesh.state_providers(providers, self._always_asked(providers), self._asked)
         if not providers:
             context.timeouts.after(context.now, ("catchup",), context.setup.heartbeat_s, "")
             return

@@ -16,16 +16,11 @@ from actors.steps.recovery.rebalance import patience_s
 from actors.steps.recovery.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
 from actors.steps.shared.checkpoint_rules import others_have_store
 from actors.steps.shared.effects import ListCheckpoints
-from actors.steps.shared.founders import founders_among
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message
 from actors.steps.shared.stage_assignment import group_of
 from actors.steps.shared.step_state import StepContext
 from sharding.train_config import LostStagePolicy
-
-FETCH_TIMEOUTS = 10
-FETCH_BYTES_PER_S = 4e6
-"""A founder has this many minimum timeouts, and the time at this rate, to fetch its stage from contributors."""
 
 
 @dataclass(frozen=True)
@@ -62,10 +57,9 @@ class LostStageWatch:
         """
         context = self._context
         setup = self._context.setup
-        who = "founder" if setup.layout.reserved_stages else "participant"
+        who = context.trust.custodian
         why = f"no reachable {who} holds commit {context.step} of stage {', '.join(map(str, missing))}"
-        if setup.layout.reserved_stages and not setup.layout.has_holders:
-            self._limit_fetches(missing)
+        context.trust.stages_missing(missing)
         lost = lost_stages(context, member_reports, missing) if context.step > setup.first_commit else []
         if not lost:
             self._since = math.inf
@@ -127,20 +121,6 @@ class LostStageWatch:
         saved = self._context.saved
         is_resumed = self._context.setup.resumed_timeline >= 0
         return is_resumed or bool(saved.listed_checkpoints) or saved.newest_checkpoint != NO_CHECKPOINT
-
-    def _limit_fetches(self, missing: Sequence[int]) -> None:
-        """Give a founder that is back some time to fetch its stage. Contributors may say for ever that they have it."""
-        context = self._context
-        setup = context.setup
-        deadlines = context.times.fetch_ends_by
-        assigned = context.decision.assignments
-        back = {assigned[peer][-1] for peer in founders_among(context, assigned.keys() & context.peers.reachable)}
-        for stage in deadlines.keys() - back.intersection(missing):
-            del deadlines[stage]
-        for stage in back.intersection(missing):
-            limit_s = FETCH_TIMEOUTS * setup.min_timeout_s + setup.needs(stage) / FETCH_BYTES_PER_S
-            if (left := deadlines.setdefault(stage, context.now + limit_s) - context.now) > 0:
-                context.timeouts.after(context.now, ("lost",), min(left, setup.min_timeout_s), "")
 
     def _patience_s(self) -> float:
         """Return how long to wait for a member that may still hold a lost stage."""

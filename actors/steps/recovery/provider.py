@@ -241,7 +241,8 @@ class StateProvider(Part):
             self.serve()
             return
         offer = StateOffer(TransferKind.STATE, commit, context.timeline_of(commit), hashes, proof, 1.0, 1)
-        self._replaced = self._snapshot if context.is_large or context.setup.layout.has_holders else None
+        keeps_replaced = context.mesh.rules.keeps_replaced_state or context.setup.layout.has_holders
+        self._replaced = self._snapshot if keeps_replaced else None
         self._snapshot = _Kept(event.state, offer, self._exports_live)
         if self._replaced is not None:
             self._restart_idle_timer("replaced")

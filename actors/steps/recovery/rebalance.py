@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from actors.steps.consensus.decision import Decision
 from actors.steps.shared.checkpoint_rules import is_last_with_store
-from actors.steps.shared.founders import founders_among, is_contributor, is_last_founder
+from actors.steps.shared.founders import founders_among, is_contributor
 from actors.steps.shared.stage_assignment import carried_speeds, pending, serving, within_share
 from actors.steps.shared.step_state import StepContext
 
@@ -314,7 +314,7 @@ def may_serve(context: StepContext, peer: str, stage: int) -> bool:
 
     The last replica of a stage that can write checkpoints stays where it is, and so does a holder.
     """
-    if context.is_holder(peer) or is_last_with_store(context, peer) or is_last_founder(context, peer):
+    if context.is_holder(peer) or is_last_with_store(context, peer) or not context.trust.may_change_stage(peer):
         return False
     capacity = context.process.memory if peer == context.me.peer_id else context.peers.capacities.get(peer, 0)
     fits = not capacity or context.setup.needs(stage) <= capacity

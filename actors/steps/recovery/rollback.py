@@ -28,7 +28,6 @@ from actors.steps.shared.founders import founders_among, is_contributor, is_over
 from actors.steps.shared.stage_assignment import may_hold
 from actors.steps.shared.steering_rules import (
     changes_at,
-    commit_to_return_to,
     is_valid,
     losses_before,
     may_skip,
@@ -368,7 +367,7 @@ class OrderedRollback:
         """
         context = self._context
         order = context.change_order
-        commit = None if order is None else commit_to_return_to(context, order)
+        commit = None if order is None else context.setup.changes.commit_to_return_to(order)
         if order is None or commit is None or not is_valid(context, order):
             return None
         self._since = min(self._since, context.now)

@@ -12,7 +12,7 @@ from collections import Counter
 from functools import partial
 
 from actors.run_events.weights import WeightsAwaited, WeightsDamaged, WeightsFetching, WeightsOverdue
-from actors.steps.recovery.chunk_fetch import MAX_PROVIDERS, Chunking, ChunkRequests, weights_chunking
+from actors.steps.recovery.chunk_fetch import Chunking, ChunkRequests, weights_chunking
 from actors.steps.recovery.provider import may_receive
 from actors.steps.recovery.transfer_messages import (
     ChunkRequest,
@@ -95,10 +95,8 @@ class WeightFetcher(Part):
     def _unanswered(self) -> list[str]:
         context = self._context
         here = [one for one in self._replicas() if one in context.peers.reachable and one not in self._answers]
-        if not context.is_large:
-            return here
         useful = sum(isinstance(one, WeightsOffer) and not self._faults[peer] for peer, one in self._answers.items())
-        return context.some_of(here, max(0, MAX_PROVIDERS - useful), self._requests)
+        return context.mesh.weight_providers(here, useful, self._requests)
 
     def _ask(self) -> None:
         context = self._context

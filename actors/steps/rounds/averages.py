@@ -135,7 +135,7 @@ class RoundAverages(ABC):
     def add(self, sender: str, message: ReadyToCommit) -> bool:
         """Add a report; returns whether all members are ready."""
         self.reports[sender] = message
-        if self._context.is_large:  # the record has the profiles of only some members
+        if not self._context.mesh.rules.records_all_profiles:
             self._learn_uplink(sender, message)
         return len(self.reports) >= len(self.members) and self.members <= self.reports.keys()
 

@@ -100,14 +100,11 @@ def step_decision(
 
 
 def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[int, bytes]:
-    """Return the valid receipts, by number of the member that has signed.
-
-    Those of a large mesh would take half a second, so they are left to `tessera verify`, which checks all in any case.
-    """
+    """Return the valid receipts, by number of the member that has signed."""
     given = {peer: report.receipt for peer, report in prepared.items() if 0 < len(report.receipt) <= MAX_TEXT}
     stages = {member.peer_id: member.stage for member in context.view.members}
     signers = set(given)
-    if not context.is_large:
+    if context.mesh.rules.verifies_receipts:
         signers = context.proofs.signers(order.slot, order.work, stages, given, flows=bool(order.gaps))
     return {number: given[peer] for number, peer in enumerate(stages) if peer in signers}
 

@@ -88,10 +88,10 @@ class WorkPhase(BaseWorkPhase):
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough.
 
-        In a club there is no time limit: members come back, and free their disks.
+        Where members return there is no time limit: they come back, and free their disks.
         """
         context = self._context
-        if context.setup.hosted and context.setup.checkpoint_interval:
+        if context.setup.insists_on_checkpoints:
             context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
             return self._checkpoint_saver.order(self._slot.member_reports.workers())
         remaining_s = context.times.decided_at + self._save_limit_s() - context.now
@@ -107,25 +107,25 @@ class WorkPhase(BaseWorkPhase):
         """Plan again if the member holds something else than the leader knew."""
         slot = self._slot
         reports = slot.member_reports
-        is_large = self._context.is_large
+        rules = self._context.mesh.rules
         known = reports.known_of(sender)
         before = reports.counted.counted.get(sender)
         was_reset = sender in reports.resetting
         reports.update(sender, report)
-        if not is_large:
+        if not rules.change_window:  # otherwise it is done once, when the window closes
             slot.exclude_unreachable()
         after = reports.counted.counted.get(sender)
         if not was_reset and (before or {}).keys() - (after or {}).keys():
             self._context.trust.enter_fault(sender, Fault.UNFINISHED)
-        # In a large mesh, a report may name microbatches of the plan before the leader hears that they are done.
-        has_only_added = is_large and (before or {}).keys() <= (after or {}).keys()
+        # If origins hold back what is done, a report may name microbatches of the plan before the leader hears of them.
+        has_only_added = rules.report_delay > 0 and (before or {}).keys() <= (after or {}).keys()
         as_planned = has_only_added and slot.planner.follows_plan(sender, (after or {}).keys() - (before or {}))
         is_same = before == after or (before and after and before.keys() == after.keys())  # a loss may be NaN
         is_out = sender in reports.excluded and sender in self._context.decision.contributors
         if not is_out and (known != reports.known_of(sender) or not (is_same or as_planned)):
             slot.disruptions.count_report(sender)
         elif slot.paused is None:
-            return self.name if slot.planner.is_under_way or not is_large else self.consider_soon()
+            return self.name if slot.planner.is_under_way or not rules.change_window else self.consider_soon()
         slot.planner.planned = False
         return self.consider_soon()
 
@@ -174,7 +174,7 @@ class WorkPhase(BaseWorkPhase):
         return self._advance() if self._is_settled and self._slot.planner.planned else self._plan_again()
 
     def _plan_again(self) -> LeaderPhase:
-        return self.consider_soon() if self._context.is_large else self._advance()
+        return self.consider_soon() if self._context.mesh.rules.change_window else self._advance()
 
     def microbatch_late(self, message: MicrobatchLate) -> LeaderPhase:
         """Choose another route for a late microbatch."""
@@ -217,7 +217,7 @@ class AveragePhase(BaseAveragePhase):
         known = slot.member_reports.known_of(sender)
         averaging = slot.averaging
         slot.member_reports.update(sender, report)
-        is_same = context.is_large and known == slot.member_reports.known_of(sender)
+        is_same = context.mesh.rules.change_window > 0 and known == slot.member_reports.known_of(sender)
         excluded = set() if is_same else slot.exclude_unreachable()
         if excluded & averaging.members:
             slot.disruptions.count_report(sender)

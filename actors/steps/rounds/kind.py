@@ -130,7 +130,7 @@ class ExactRounds(RoundKind):
 
     @property
     def carries_reports(self) -> bool:
-        return self._context.is_large
+        return self._context.mesh.rules.carries_reports
 
     def work(self, worker: Worker) -> RoundWork:
         return ExactWork(self._context, worker)

@@ -24,7 +24,6 @@ from actors.steps.recovery.view_change import next_view
 from actors.steps.rounds.averages import RoundAverages
 from actors.steps.rounds.cut_orders import cut_averaging, cut_plan
 from actors.steps.rounds.planner import RoundPlanner
-from actors.steps.shared.effects import EVERYONE, Send
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import is_contributor
 from actors.steps.shared.shard_jobs import Purpose
@@ -32,9 +31,6 @@ from actors.steps.shared.step_state import StepContext
 
 MAX_ORDERS = 1 << 32
 """The most orders of one process in one slot."""
-SILENT_HEARTBEATS = 1.1
-"""The least time, in heartbeats, since the leader has last spread a message. So members of a large mesh hear from the
-leader about every second heartbeat."""
 STEP_DOWN_HEARTBEATS = 4
 """A leader that is stuck for this many heartbeats steps down, if another member may do better."""
 
@@ -147,15 +143,12 @@ class LeaderBroadcast:
         return True
 
     def heartbeat(self, *, wants_reports: bool, steps_down: bool) -> None:
-        """Send a heartbeat with the number of the last order.
-
-        One that takes the tree costs every member a signature, so it does only after a silence.
-        """
+        """Send a heartbeat with the number of the last order."""
         context = self._context
         paxos = self._context.paxos
         number = self.number if self.number > self._first else 0
         heartbeat = Heartbeat(paxos.slot, paxos.promised, number, wants_reports, steps_down)
-        if context.is_large and context.now < self._spread_at + SILENT_HEARTBEATS * context.setup.heartbeat_s:
+        if context.now < self._spread_at + context.mesh.rules.broadcast_gap * context.setup.heartbeat_s:
             context.send_voters(heartbeat)
         else:
             self._spread_at = context.now
@@ -172,12 +165,9 @@ class LeaderBroadcast:
         context = self._context
         before = context.view.peers
         after = decided.decision.view.peers
-        peers = before | after
-        if context.is_large:  # forwarders pass it on by the view before it, and this leader by the one after it
-            context.out.append(Send(EVERYONE, decided))
-            peers = before ^ after
-        for peer in sorted(peers & context.peers.reachable - {context.me.peer_id}):
-            context.send(peer, decided)
+        others = context.peers.reachable - {context.me.peer_id}
+        for address in context.mesh.decision_addresses(before, after, others):
+            context.send(address, decided)
 
 
 class PauseReason(enum.Enum):

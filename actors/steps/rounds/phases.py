@@ -162,8 +162,6 @@ START_TIMEOUTS = 6.0
 """The first step waits for members that build their stage for this many minimum timeouts."""
 DONE_DEPTH = 4
 """The leader waits this many times as long for a microbatch as a hop does, so that the hops report a fault first."""
-CHANGES_HEARTBEATS = 0.1
-"""Changes within this share of a heartbeat lead to one plan. With less, a large mesh's reports pile up."""
 
 
 class BaseWorkPhase(Phase, ABC):
@@ -180,9 +178,9 @@ class BaseWorkPhase(Phase, ABC):
         self._ordered_rollback = OrderedRollback(slot.context)
 
     def enter(self) -> LeaderPhase:
-        """Plan. In a large mesh that takes long, so it is put off by one event, in which the commit is sent."""
+        """Plan. A leader that gathers changes puts that off by one event, in which the commit is sent."""
         context = self._context
-        if context.is_large and context.now == context.times.decided_at:
+        if context.mesh.rules.change_window and context.now == context.times.decided_at:
             context.timeouts.after(context.now, ("changes",), 0.0, "")
             return self.name
         return self.consider()
@@ -324,10 +322,9 @@ class BaseWorkPhase(Phase, ABC):
         if self._validated_at is None:
             self._validated_at = context.now
         saver = self._checkpoint_saver
-        can_order = setup.hosted and setup.checkpoint_interval > 0
         if setup.checkpoint.is_on_nodes:
             saver.order_if_interrupted(self._slot.member_reports.workers())
-        is_over = saver.order(self._slot.member_reports.workers()) if can_order else saver.settled
+        is_over = saver.order(self._slot.member_reports.workers()) if setup.insists_on_checkpoints else saver.settled
         if is_over or context.now >= self._validated_at + self._save_limit_s():
             return True
         context.timeouts.done(context.now, ("done",), DONE_DEPTH)
@@ -349,17 +346,18 @@ class BaseWorkPhase(Phase, ABC):
         """Plan again without those that are lost."""
         if lost:
             self._slot.planner.planned = False
-        if not self._context.is_large:
+        if not self._context.mesh.rules.change_window:
             self._slot.review_exclusions()
         return self.consider_soon()
 
     def consider_soon(self) -> LeaderPhase:
-        """Check what is due. That takes long in a large mesh, so there it is done once for a burst of changes."""
+        """Check what is due: at once, or once for all the changes within `MeshRules.change_window`."""
         context = self._context
-        if not context.is_large:
+        window_s = context.mesh.rules.change_window * context.setup.heartbeat_s
+        if not window_s:
             return self.consider()
         if not context.timeouts.is_running(("changes",)):
-            context.timeouts.after(context.now, ("changes",), CHANGES_HEARTBEATS * context.setup.heartbeat_s, "")
+            context.timeouts.after(context.now, ("changes",), window_s, "")
         return self.name
 
     def requested(self) -> LeaderPhase:

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from actors.steps.consensus.contributors import SITE, is_contributor_ticket
+from actors.steps.consensus.contributors import SITE
 
 if TYPE_CHECKING:
     from actors.steps.shared.step_state import StepContext
@@ -26,15 +26,8 @@ HOLDER_TIMEOUTS = 15
 
 
 def is_contributor(context: StepContext, peer: str) -> bool:
-    """Whether a participant is a contributor. Its certificate says so until a decision has assigned it a stage."""
-    setup = context.setup
-    if not setup.layout.reserved_stages:
-        return False
-    if peer == context.me.peer_id:
-        return is_contributor_ticket(setup.ticket, setup.group)
-    peers = context.peers
-    by_certificate = is_contributor_ticket(peers.tickets.get(peer, ""), peers.groups.get(peer, ""))
-    return peer in context.decision.contributors or (by_certificate and peer not in context.decision.assignments)
+    """Whether a participant is a contributor."""
+    return context.trust.is_contributor(peer)
 
 
 def counts_against(context: StepContext, witness: str, subject: str) -> bool:
@@ -44,9 +37,7 @@ def counts_against(context: StepContext, witness: str, subject: str) -> bool:
 
 def founders_among(context: StepContext, peers: Iterable[str]) -> list[str]:
     """Return the founders among `peers`, in the same order."""
-    if not context.setup.layout.reserved_stages:
-        return list(peers)
-    return [peer for peer in peers if not is_contributor(context, peer)]
+    return context.trust.founders_among(peers)
 
 
 def site_of(context: StepContext, peer: str) -> str:
@@ -76,14 +67,6 @@ def is_kept_free(context: StepContext, peer: str, stage: int) -> bool:
 def is_trusted_source(context: StepContext, peer: str) -> bool:
     """Whether a stage's state may be taken on this participant's word. With holders, only founders are trusted."""
     return not (context.setup.layout.has_holders and is_contributor(context, peer))
-
-
-def is_last_founder(context: StepContext, peer: str) -> bool:
-    """Whether a member is the only founder in its stage of an open run. It must then not move to another stage."""
-    member = context.view.member(peer)
-    if member is None or not context.setup.layout.reserved_stages:
-        return False
-    return founders_among(context, (replica.peer_id for replica in context.view.replicas(member.stage))) == [peer]
 
 
 def is_overdue_source(context: StepContext, peer: str, stage: int) -> bool:

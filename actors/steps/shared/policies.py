@@ -1,12 +1,13 @@
 """The decisions that the protocol's core leaves to extensions.
 
-Each class says what a small run among trusted machines does. An extension puts a subclass into `StepContext`, and keeps
-its state there. The core calls the methods without knowing which class answers.
+Each class says what a small run among trusted machines does. An extension puts a subclass into `StepContext` or
+`StepSetup`, and keeps its state there. The core calls the methods without knowing which class answers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 from actors.steps.consensus.commit_record import CommitRecord
@@ -14,6 +15,7 @@ from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.evidence import Evidence, Pardon
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.consensus.membership_messages import ChangeOrder
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.shared.effects import Effect, Send
 from actors.steps.shared.faults import Fault
@@ -67,12 +69,41 @@ class LinkPolicy:
 class TrustPolicy:
     """How far members are believed and waited for: entirely. `open_run/` overrides it for strangers."""
 
+    takes_word = True
+    """Whether a member's word needs neither a signature nor a second witness."""
+    custodian = "participant"
+    """What messages call a member that the run relies on to have its stage's state."""
     waits_for_silent_leader = True
     """Whether a new leader still awaits the report of the one that it has replaced, whose work the round may need."""
     averages_outlast_orders = False
     """Whether a member's report that it is ready can still lead to a commit after a later order."""
     weighs_site_links = False
     """Whether the link that a site's members share is measured, and considered when one of them changes its stage."""
+
+    # Whom the run relies on
+
+    def is_contributor(self, peer: str) -> bool:
+        """Whether a participant is a stranger, who may vanish or lie; see `founders.py`."""
+        return False
+
+    def founders_among(self, peers: Iterable[str]) -> list[str]:
+        """Return those that are no contributors, in the same order."""
+        return list(peers)
+
+    def preferred_workers(self, workers: Iterable[str]) -> list[str]:
+        """Return the workers that should stay in a round if broken links force some out of it."""
+        return []
+
+    def may_change_stage(self, peer: str) -> bool:
+        """Whether a member's stage can do without it, provided that other replicas remain."""
+        return True
+
+    def honours_admission(self, timeline: int) -> bool:
+        """Whether a ticket counts that an admission server has issued for the start with this first timeline."""
+        return False
+
+    def stages_missing(self, missing: Sequence[int]) -> None:
+        """The leader finds that no reachable member serves these stages."""
 
     # What members say about each other
 
@@ -155,6 +186,24 @@ class TrustPolicy:
         return record
 
 
+class ChangePolicy:
+    """Who may change the settings of a run that trains: its owner, by a signature. A club overrides it."""
+
+    refusal = "the run's owner has not signed its settings"
+    """Why a voter refuses a proposal whose change is not authorized."""
+    proves_itself = True
+    """Whether every voter can verify an order from the order alone. Otherwise a proposal would stall the run, so the
+    leader waits until a quorum has passed the order on."""
+
+    def is_authorized(self, order: ChangeOrder, *, is_signed: Callable[[], bool]) -> bool:
+        """Whether an order may take effect. `is_signed` verifies that the run's owner has signed it."""
+        return is_signed()
+
+    def commit_to_return_to(self, order: ChangeOrder) -> int | None:
+        """Return the checkpoint to which an order sends the run back; None if it only changes settings."""
+        return None
+
+
 class CheckFindings:
     """What checks of work have found, and no decision has settled yet: nothing. `checks/` overrides it."""
 
@@ -195,6 +244,44 @@ class ReduceTree(Protocol):
         """Return the replicas that pass a chunk on to the one at `place`, each with the level on which it does so."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class MeshRules:
+    """What a participant spends on each member. The defaults act at once and tell everybody, which suits a few members.
+
+    Times are in heartbeats.
+    """
+
+    broadcast_gap: float = 0.0
+    """For this long after the leader has sent anything to all members, its heartbeats go only to the voters."""
+    report_delay: float = 0.0
+    """How long an origin may hold back that microbatches are done, so that one message tells of several."""
+    change_window: float = 0.0
+    """The leader gathers changes for this long, and then plans once for all of them."""
+    max_collectors: int | None = None
+    """How many writers of a stage hear of a checkpoint's parts, and may complete it. None: all of them."""
+    repeats_messages: bool = False
+    """Whether the mesh repeats a control message until it arrives, so that its sender need not."""
+    tells_all_of_stores: bool = True
+    """Whether each member hears who has a checkpoint store. Otherwise only the voters can rely on that."""
+    spreads_disputes: bool = True
+    """Whether each member hears of a disputed pass. Otherwise only the voters do, who decide on it."""
+    keeps_replaced_state: bool = False
+    """Whether a provider goes on serving a state after it has exported a newer one."""
+    records_all_profiles: bool = True
+    """Whether a commit's record has every member's profile, from which the leader learns their uplinks."""
+    verifies_receipts: bool = True
+    """Whether the leader verifies the receipts for a commit. `tessera verify` checks all of them in any case."""
+    carries_reports: bool = False
+    """Whether a leader keeps the members' reports through its own change of view, instead of asking all again."""
+    cuts_orders: bool = False
+    """Whether each member gets only its part of an order, also if all members vote."""
+    outlasts_losses: bool = False
+    """Whether a round of local steps should go on around a lost member."""
+
+
+_FULL_MESH = MeshRules()
+
+
 class MeshPolicy:
     """Which links members use: one between each two. `large_mesh/` overrides it for runs with too many members."""
 
@@ -203,9 +290,29 @@ class MeshPolicy:
         """For fault injection: returns what takes the place of a message that `wrap` is about to hide."""
 
     @property
-    def is_large(self) -> bool:
-        """Whether links are scarce, so that nothing may be sent from all to all. Only then is `EVERYONE` an address."""
-        return False
+    def rules(self) -> MeshRules:
+        """The rules for the present view."""
+        return _FULL_MESH
+
+    def member_addresses(self, reachable: Iterable[str]) -> Iterable[str]:
+        """Return the addresses of a message for all members, given those that can be reached."""
+        return reachable
+
+    def decision_addresses(self, before: frozenset[str], after: frozenset[str], others: set[str]) -> list[str]:
+        """Return the addresses of a decision, given the members before and after it, and the peers in reach."""
+        return sorted((before | after) & others)
+
+    def abort_addresses(self, known: list[str]) -> list[str]:
+        """Return the addresses of the message that ends the run, given all who should hear of it."""
+        return known
+
+    def state_providers(self, able: list[str], needed: Sequence[str], turn: int) -> list[str]:
+        """Return the replicas that a joiner asks for its stage's state. They include the `needed` ones."""
+        return able
+
+    def weight_providers(self, unanswered: list[str], offers: int, turn: int) -> list[str]:
+        """Return the replicas that a joiner asks for frozen weights, if it already has this many useful offers."""
+        return unanswered
 
     def is_linked(self, peer: str) -> bool:
         """Whether a message to a peer needs no link of its own that would otherwise not be made."""

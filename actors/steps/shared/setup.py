@@ -12,8 +12,8 @@ from annotated_types import Interval
 
 from actors.steps.consensus.committed_view import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
-from actors.steps.consensus.membership_messages import ChangeOrder
 from actors.steps.shared.arrays import CHUNK, SMALLEST, SMALLEST_OFFLOADED
+from actors.steps.shared.policies import ChangePolicy
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
 from checkpoint.states.snapshot_folder import MAX_ROUNDS
@@ -60,11 +60,6 @@ class StepSections(Sections):
         """Whether rounds can flow. That rests on the leader's word, and on losses that founders compute."""
         has_founders_losses = self.layout.stages - 1 in self.layout.reserved
         return has_founders_losses and not self.consensus.liars and not self.train.has_pairs
-
-    @property
-    def is_trusted(self) -> bool:
-        """Whether the members trust each other's word: the run is not open, and no voter is expected to lie."""
-        return not (self.layout.reserved_stages or self.consensus.liars)
 
     @property
     def spares_disks(self) -> bool:
@@ -115,8 +110,8 @@ class StepSetup(StepSections):
     """`Decision.reference` of a change of view from which a newcomer checks later decisions; empty for none."""
     admits: Callable[[str, int], bool] = field(default=lambda peer, stage: True, compare=False)
     """Whether a club's trustees let a peer have the trained weights of a stage. No decision can overrule it."""
-    is_agreed: Callable[[ChangeOrder], bool] = field(default=lambda order: False, compare=False, kw_only=True)
-    """Whether this member's own copy of its club's log has a change of settings."""
+    changes: ChangePolicy = field(default_factory=ChangePolicy, compare=False)
+    """Who may change the settings while the run trains."""
     first_commit: int = 0
     """The commit that the run begins with."""
     first_timeline: int = 0
@@ -147,14 +142,17 @@ class StepSetup(StepSections):
     """The site or delegate in this participant's certificate; empty for none."""
     ticket: str = ""
     """The ticket with which this participant has come; empty for none."""
-    hosted: bool = False
-    """See `MeshConfig.hosted`. The protocol asks for the properties that follow from it."""
+    members_return: bool = False
+    """Whether members switch off for hours, and come back with their stages, votes and disks."""
+    host_may_stop: bool = False
+    """Whether the word of a member without a ticket stops the run, also while that member has no vote."""
     sites_return: bool = field(default=False, kw_only=True)
     """See `Site.is_awaited`. Members need not agree on it: it only decides what each saves, and waits for."""
     hands_over: bool = field(default=False, kw_only=True)
     """See `MeshConfig.hands_over`."""
     awaits_disks: bool = field(default=False, kw_only=True)
-    """See `MeshConfig.labs`. Members need not agree on it: it only decides what a leader proposes."""
+    """Whether the run gives up no step that an absent member's disk may have. Members need not agree on it: it only
+    decides what a leader proposes."""
     trains: bool = True
     """Whether the run trains. False in a run that only answers requests: its leaders decide changes of view, and plan
     no step."""
@@ -213,24 +211,19 @@ class StepSetup(StepSections):
         return self.min_timeout_s / 4
 
     @property
-    def members_return(self) -> bool:
-        """Whether members switch off for hours, and come back with their stages, votes and disks."""
-        return self.hosted
-
-    @property
     def awaits_stages(self) -> bool:
         """Whether a lost stage probably comes back with its newest commit. Holders have rules of their own."""
         return self.members_return or (self.sites_return and not self.layout.has_holders)
 
     @property
-    def host_may_stop(self) -> bool:
-        """Whether the word of a member without a ticket stops the run, also while that member has no vote."""
-        return self.hosted
+    def insists_on_checkpoints(self) -> bool:
+        """Whether a checkpoint that is due is ordered until it exists. Writers that are away will come back."""
+        return self.members_return and self.checkpoint_interval > 0
 
     @property
     def orders_checkpoints(self) -> bool:
         """Whether the leader may order a checkpoint anew, since its parts may have gone with their writer's disk."""
-        return self.hosted or self.checkpoint.is_on_nodes
+        return self.members_return or self.checkpoint.is_on_nodes
 
     @property
     def rounds(self) -> Rounds:

@@ -12,7 +12,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import MAX_CHANGES, MAX_SETTINGS_BYTES, ChangeOrder
 from actors.steps.shared.spikes import KEPT, LossHistory
 from actors.steps.shared.step_state import StepContext
-from sharding.plan.steering import GO_BACK, MIX, Change, moved_to
+from sharding.plan.steering import MIX, Change, moved_to
 
 
 def why_not_steerable(context: StepContext) -> str:
@@ -30,21 +30,14 @@ def why_not_steerable(context: StepContext) -> str:
 
 
 def is_valid(context: StepContext, order: ChangeOrder) -> bool:
-    """Whether the owner has signed an order as the next change of this run, or a club's trustees have agreed on it."""
+    """Whether an order is the next change of this run, and authorized."""
     setup = context.setup
     if why_not_steerable(context) or order.number != owners_changes(context.decision):
         return False
     if len(order.settings.encode()) > MAX_SETTINGS_BYTES:
         return False
-    if setup.hosted:
-        return setup.is_agreed(order)
-    return context.is_owners(order.text(setup.run_id, setup.config_hash), order.signature)
-
-
-def commit_to_return_to(context: StepContext, order: ChangeOrder) -> int | None:
-    """Return the checkpoint to which a club's trustees send the run with an order; None if it changes settings."""
-    commit = Change(0, order.settings).values.get(GO_BACK) if context.setup.hosted else None
-    return commit if isinstance(commit, int) else None
+    text = order.text(setup.run_id, setup.config_hash)
+    return setup.changes.is_authorized(order, is_signed=lambda: context.is_owners(text, order.signature))
 
 
 def owners_changes(decision: Decision) -> int:
@@ -63,7 +56,7 @@ def next_changes(context: StepContext) -> tuple[Change, ...]:
     """Return the changes for a leader's proposal between two rounds."""
     order = context.change_order
     known = context.decision.changes
-    if order is None or not is_valid(context, order) or commit_to_return_to(context, order) is not None:
+    if order is None or not is_valid(context, order) or context.setup.changes.commit_to_return_to(order) is not None:
         return known
     return (*known, Change(context.step, order.settings, order.signature))
 
@@ -90,12 +83,10 @@ def changes_error(context: StepContext, decision: Decision) -> str:
         return "" if is_skip and may_skip(context) else "it skips samples that it may not"
     order = ChangeOrder(owners_changes(context.decision), new.settings, new.signature)
     if not new.skipped and is_valid(context, order):
-        commit = commit_to_return_to(context, order)
+        commit = context.setup.changes.commit_to_return_to(order)
         returns = decision.rollbacks != context.decision.rollbacks and decision.step in (commit, context.step)
         return "" if commit is None or returns else "it does not return to the checkpoint that the trustees have chosen"
-    if context.setup.hosted:
-        return "this member has not heard that the trustees agree to its settings"
-    return "the run's owner has not signed its settings"
+    return context.setup.changes.refusal
 
 
 def most_skipped(context: StepContext, commit: int) -> int:

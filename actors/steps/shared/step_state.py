@@ -22,7 +22,7 @@ from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
-from actors.steps.shared.effects import EVERYONE, Effect, Failed, Notify, Offload, Send
+from actors.steps.shared.effects import Effect, Failed, Notify, Offload, Send
 from actors.steps.shared.events import OffloadDone
 from actors.steps.shared.faults import FaultRecord
 from actors.steps.shared.hooks import Hooks
@@ -275,7 +275,7 @@ class DecisionTimes:
     stage_lost_at: dict[int, float] = field(default_factory=dict)
     """Stage -> when its last reachable member was lost, until a step is committed. Written by `EmptyStages`."""
     fetch_ends_by: dict[int, float] = field(default_factory=dict, kw_only=True)
-    """Stage that no founder holds -> until when one may fetch it from contributors. Written by `LostStageWatch`."""
+    """Stage that no founder holds -> until when one may fetch it from contributors. Written by the `TrustPolicy`."""
     step_s: float = field(default=0.0, kw_only=True)
     """About how long a step takes."""
     holder_missed_at: dict[int, float] = field(default_factory=dict, kw_only=True)
@@ -349,14 +349,14 @@ class StepContext:
         return self.paxos.view
 
     @property
-    def is_large(self) -> bool:
-        """Whether there are too many members for a link between each two."""
-        return self.mesh.is_large
+    def is_trusted(self) -> bool:
+        """Whether the members take each other's word, and no voter is expected to lie."""
+        return self.trust.takes_word and not self.setup.liars
 
     @property
     def cuts_orders(self) -> bool:
         """Whether each member gets only its part of an order."""
-        return bool(self.view.committee) or self.is_large
+        return bool(self.view.committee) or self.mesh.rules.cuts_orders
 
     @property
     def outlasts_losses(self) -> bool:
@@ -366,7 +366,7 @@ class StepContext:
         keeps state for each microbatch at its replica.
         """
         is_able = not self.view.tolerated and not self.setup.train.has_pairs
-        return self.is_large and is_able and self.step >= 0 and self.is_local(self.step)
+        return self.mesh.rules.outlasts_losses and is_able and self.step >= 0 and self.is_local(self.step)
 
     @property
     def step(self) -> int:
@@ -688,14 +688,9 @@ class StepContext:
 
     def send_members(self, message: object) -> None:
         """Send to all members that can be reached, this one included."""
-        if self.is_large:
-            self.out.append(Send(EVERYONE, message))
-            if self.me.peer_id in self.view.peers:
-                self.send(self.me.peer_id, message)
-            return
-        for member in self.view.members:
-            if member.peer_id in self.peers.reachable:
-                self.send(member.peer_id, message)
+        reachable = (member.peer_id for member in self.view.members if member.peer_id in self.peers.reachable)
+        for address in self.mesh.member_addresses(reachable):
+            self.send(address, message)
 
     def pass_to_voters(self, sender: str, order: object) -> None:
         """Send the other voters an order of the run's owner, if it was given at this participant."""
@@ -713,12 +708,11 @@ class StepContext:
                 self.send(voter.peer_id, message)
 
     def _all_participants(self) -> list[str]:
-        """Return whom to tell of the end. In a large mesh, voters tell those that are no members."""
+        """Return whom to tell of the end."""
         reachable = self.peers.reachable
         members = self.view.peers
-        if self.is_large:
-            return [EVERYONE, *sorted(reachable - members if self.view.has_vote(self.me.peer_id) else ())]
-        return sorted(reachable | members) if len(reachable) <= self.setup.max_links or members else []
+        known = sorted(reachable | members) if len(reachable) <= self.setup.max_links or members else []
+        return self.mesh.abort_addresses(known)
 
     def fail_diverged(self, error: str) -> None:
         """End a run that has no finite gradient. In its first step, the checkpoint that it began with is the cause."""

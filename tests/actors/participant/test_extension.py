@@ -32,7 +32,11 @@ print(*sys.modules)
 @pytest.mark.slow
 def test_a_plain_training_loads_nothing_of_an_extension_but_its_hooks():
     modules = subprocess.check_output([sys.executable, "-c", PLAIN_RUN], cwd=ROOT, text=True).split()
-    folders = [name for name in EXTENSIONS if name.startswith(("actors.inference", "actors.club", "sharding."))]
+    folders = [
+        name
+        for name in EXTENSIONS
+        if name.startswith(("actors.inference", "actors.club", "actors.open_run", "sharding."))
+    ]
     loaded = {name for name in modules if is_within(name, folders) and name not in folders}
     assert "actors.inference.participant_hooks" in loaded
     assert {name for name in loaded if not name.endswith("_hooks")} == set()

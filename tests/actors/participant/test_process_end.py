@@ -18,7 +18,13 @@ def test_a_process_ends_although_its_runtime_cannot_be_closed(tmp_path: Path) ->
         raise RuntimeError("bug")
 
     runtime: Any = SimpleNamespace(
-        log=SimpleNamespace(ended_at=-1e9), alone=False, joining=False, spec=spec(), close=close, lease_until=0.0
+        log=SimpleNamespace(ended_at=-1e9),
+        waits_alone=False,
+        alone=False,
+        joining=False,
+        spec=spec(),
+        close=close,
+        lease_until=0.0,
     )
     ended: list[str] = []
     process = ParticipantProcess(spec(folder=str(tmp_path)), lambda: ended.append("ended"))

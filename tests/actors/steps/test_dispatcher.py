@@ -14,6 +14,7 @@ from actors.messaging.registry import message_classes
 from actors.steps import dispatcher, protocol
 from actors.steps.checks import step_hooks as checks
 from actors.steps.dispatcher import ORDER, Dispatcher, in_order, with_helpers
+from actors.steps.large_mesh.member import SparseReport
 from actors.steps.large_mesh.step_hooks import LargeMesh
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
 from actors.steps.open_run.flowing.memory import FlowMemory
@@ -41,7 +42,8 @@ MADE = {**vars(protocol), **vars(checks)}
 PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(one, Part) and one is not Part]
 PARTS.remove(protocol.Departure)  # GoingAway takes its place, and inherits its handlers
 PARTS.remove(protocol.Interruption)  # likewise Handover
-PARTS += [LargeMesh, OpenRunTrust, FlowMemory, FlowReports]
+PARTS.remove(protocol.SelfReport)  # likewise SparseReport
+PARTS += [LargeMesh, SparseReport, OpenRunTrust, FlowMemory, FlowReports]
 CONTEXT = context()
 KINDS = RoundKinds(CONTEXT, [FlowingRounds(CONTEXT)])
 OWNERS = (StageWorker(CONTEXT, KINDS), protocol.ReplicaRound(CONTEXT, kinds=KINDS))

@@ -9,10 +9,18 @@ from actors.steps.shared.part import Part
 
 PLACES = (
     *("LargeMesh", "RosterTransfer", "DetailsTransfer", "Quorum", "CheckpointSaver", "DecisionLog", "Leader"),
-    *("LeaderElection", "SelfReport", "StageWorker", "MicrobatchOrigin", "PlanFollower", "StageState", "ReplicaRound"),
+    *(
+        "LeaderElection",
+        "SparseReport",
+        "StageWorker",
+        "MicrobatchOrigin",
+        "PlanFollower",
+        "StageState",
+        "ReplicaRound",
+    ),
     *("LocalSnapshots", "StateFetcher", "StateProvider", "Departure", "GoingAway", "PaxosAcceptor", "JoinerCheck"),
     *("AbsentVoters", "Records", "Convictions", "Disputes", "PartAccusations", "Witness", "Twin", "AwaitedLabs"),
-    *("RunStop", "WeightFetcher", "WeightProvider", "HoldingRecord", "EmptyStages", "", "Glitches", "FaultKeeper"),
+    *("SparseStop", "WeightFetcher", "WeightProvider", "HoldingRecord", "EmptyStages", "", "Glitches", "FaultKeeper"),
     *("SettingChanges", "FlowMemory", "PauseSnapshots", "Handover", "Interruption", "CopiedVote"),
 )
 """What is shuffled. The empty place is free for a new part."""

@@ -8,6 +8,7 @@ from enum import StrEnum
 from actors.steps.averaging.messages import RequestedChunk
 from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.consensus.schema import Channel, StepMessage
+from sharding.config import AveragingConfig
 
 
 @dataclass(frozen=True)
@@ -60,8 +61,13 @@ class TermsRequest(StepMessage):
     chunk: int
 
 
+class _FlowChunk(RequestedChunk):
+    def may_be_requested(self, averaging: AveragingConfig) -> bool:
+        return averaging.flowing
+
+
 @dataclass(frozen=True)
-class SumTerm(StepMessage, RequestedChunk):
+class SumTerm(StepMessage, _FlowChunk):
     """One of the answers, with one replica's values beside it: as they have come, or the owner's own as float32."""
 
     channel = Channel.AVERAGING
@@ -112,7 +118,7 @@ class CodecSumsRequest(StepMessage):
 
 
 @dataclass(frozen=True)
-class CodecSums(StepMessage, RequestedChunk):
+class CodecSums(StepMessage, _FlowChunk):
     """The answer, with its tensor beside it."""
 
     channel = Channel.AVERAGING

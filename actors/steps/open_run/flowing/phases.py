@@ -216,7 +216,7 @@ class FlowWorkPhase(BaseWorkPhase):
         known = reports.known_of(sender)
         self._enter_withdrawal(sender, report)
         reports.update(sender, report)
-        if not self._context.is_large:
+        if not self._context.mesh.rules.change_window:
             self._slot.exclude_unreachable()
         was_awaited = sender in self._unanswered
         self._unanswered.discard(sender)

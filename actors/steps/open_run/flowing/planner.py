@@ -280,7 +280,7 @@ class FlowPlanner(RoundPlanner):
     @property
     def _allows_for_gathering(self) -> bool:
         """In a large mesh, the origins and the last stage gather their results for a heartbeat."""
-        return self._context.is_large
+        return self._context.mesh.rules.report_delay > 0
 
     def _due(self) -> list[Key]:
         """Return the microbatches to release now."""

@@ -267,10 +267,11 @@ class FlowWork(RoundWork):
                 passes.forwards.append(index)
                 passes.losses.append(loss)
         # The leader believes that a microbatch is done only when it has the loss. Envelopes are dear, so they gather.
-        if has_loss and not (context.is_large and current.awaited):
+        delay_s = context.mesh.rules.report_delay * context.setup.heartbeat_s
+        if has_loss and not (delay_s and current.awaited):
             self._send_log(current)
         elif has_loss and not context.timeouts.is_running(("pass_log",)):
-            context.timeouts.after(context.now, ("pass_log",), context.setup.heartbeat_s, "")
+            context.timeouts.after(context.now, ("pass_log",), delay_s, "")
 
     def passing_on(self, message: Forward, event: Computed, loss: float) -> None:
         """Log a forward pass, and tell the leader the loss of a validation."""
@@ -358,7 +359,7 @@ class FlowWork(RoundWork):
             message = replace(message, newest_place=next_place)
         # Nobody asks a member without work for a missing log, such as the one that it has sent while it had no seat.
         for log in self._whole_log(current) if current.is_void else [message]:
-            if context.is_large:
+            if context.mesh.rules.repeats_messages:
                 context.send(context.leader.peer_id, log)
             else:
                 context.send_voters(log)

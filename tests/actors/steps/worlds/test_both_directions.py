@@ -73,7 +73,7 @@ def test_cards_stay_busy_although_a_large_mesh_gathers_its_results():
     for max_links in (64, 8):
         sizes = {"part": 1e5, "chunks": 8, "num_microbatches": 128, "max_in_flight": 24, "interval": 3}
         world = settled([home(200)] * 6, 3, microbatch_s=0.18, max_links=max_links, **sizes)
-        speeds[world.leader.core.context.is_large] = world.speed()
+        speeds[world.leader.core.context.mesh.is_large] = world.speed()
     assert speeds[True] >= 0.95 * speeds[False]
 
 

@@ -144,7 +144,7 @@ def test_a_joiner_with_a_ticket_outlasts_a_dropped_line(decision: str, patience_
     runtime.lease_until = math.inf
     runtime.spec.site.is_awaited = False
     for hosted in (False, True):  # the members of a hosted run wait without a limit
-        runtime.spec.mesh.hosted = hosted
+        runtime.waits_alone = hosted
         found = [ProcessLifetime(0.0).is_over(runtime, patience_s + more) for more in (0, 1)]
         assert found == [False, not hosted]
 
