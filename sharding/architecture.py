@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cached_property, lru_cache
 from typing import Annotated, Any, NamedTuple
@@ -25,13 +25,17 @@ EXPERT = "<expert>"
 
 EXACT_TERMS = 3
 """Every fp32 value is the sum of this many bf16 values."""
+BALANCING_BIASES = ("e_score_correction_bias", "expert_bias")
+"""transformers' names of the bias by which a router balances its experts without a loss."""
+USUAL_BALANCE = 0.001
+"""The rate of that bias in DeepSeek-V3, and the weight of the auxiliary loss in most configs that have one."""
 
 
 class Role(StrEnum):
     """What a stage makes of a tensor.
 
-    Routers and buffers are never changed, but a full fine-tuning must have them in its state, because a joiner gets
-    nothing else. So they are parameters without a gradient, and flat, because vectors have no weight decay.
+    No optimizer changes buffers and frozen routers, but a full fine-tuning must have them in its state, because a
+    joiner gets nothing else. So they are parameters without a gradient, and flat, because vectors have no weight decay.
     """
 
     PLAIN = "plain"
@@ -79,11 +83,18 @@ class TensorSpec:
     alias: str = ""
     """The name in a stage of a tensor outside the layers."""
     is_integer: bool = False
+    is_trained: bool = False
+    """Whether it belongs to a router that learns, and so is held like any other parameter."""
 
     @property
     def terms(self) -> int:
         """See `Stored.terms`."""
-        return {Role.ROUTER: 1, Role.BUFFER: EXACT_TERMS}.get(self.role, 0)
+        return 0 if self.is_trained else {Role.ROUTER: 1, Role.BUFFER: EXACT_TERMS}.get(self.role, 0)
+
+    @property
+    def is_balancing_bias(self) -> bool:
+        """Whether it follows the loads of a layer's experts, and no gradient."""
+        return self.path.rpartition(".")[2] in BALANCING_BIASES
 
     @property
     def held_shape(self) -> tuple[int, ...]:
@@ -145,6 +156,21 @@ class LayerKind:
     def matrices(self) -> list[TensorSpec]:
         """The weights that can be quantised."""
         return [one for one in self.tensors if one.role in (Role.LINEAR, Role.EXPERTS)]
+
+    @cached_property
+    def balancing_bias(self) -> TensorSpec | None:
+        """The bias by which its router balances the experts, if it has one."""
+        return next((one for one in self.tensors if one.is_balancing_bias), None)
+
+    def with_trained_router(self) -> LayerKind:
+        """Return it with a router that learns. A balancing bias moves by less than bf16 resolves, so it is a buffer."""
+
+        def trained(tensor: TensorSpec) -> TensorSpec:
+            if tensor.is_balancing_bias:
+                return replace(tensor, role=Role.BUFFER)
+            return replace(tensor, is_trained=True) if tensor.role is Role.ROUTER else tensor
+
+        return replace(self, tensors=tuple(map(trained, self.tensors)))
 
     def shapes(self, rank: int, targets: Collection[str]) -> Iterator[tuple[str, tuple[int, ...]]]:
         """Yield the name and shape of each parameter in the stage's order, with adapters of this rank."""
@@ -229,7 +255,30 @@ class Architecture:
     @property
     def has_router(self) -> bool:
         """Whether it is a mixture of experts."""
-        return any(one.role is Role.ROUTER for kind in self.kinds for one in kind.tensors)
+        return bool(self.routed_layers)
+
+    @cached_property
+    def routed_layers(self) -> frozenset[int]:
+        """The layers that have experts."""
+        routes = [any(one.role is Role.ROUTER for one in kind.tensors) for kind in self.kinds]
+        return frozenset(layer for layer, kind in enumerate(self.layers) if routes[kind])
+
+    @property
+    def has_balancing_bias(self) -> bool:
+        """Whether its family balances the experts by a bias. The others have an auxiliary loss."""
+        return any(kind.balancing_bias for kind in self.kinds)
+
+    @property
+    def usual_balance(self) -> float:
+        """The rate of that bias, or the weight that the config gives the auxiliary loss."""
+        text = self.config.get("text_config") or self.config
+        weight = text.get("router_aux_loss_coef", text.get("aux_loss_coef"))
+        return USUAL_BALANCE if self.has_balancing_bias or not isinstance(weight, int | float) else float(weight)
+
+    @cached_property
+    def with_trained_routers(self) -> Architecture:
+        """The description of the same model with `model.train_routers`."""
+        return replace(self, kinds=tuple(kind.with_trained_router() for kind in self.kinds))
 
     @property
     def shares_passes(self) -> bool:

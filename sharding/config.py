@@ -109,6 +109,12 @@ class ModelSettings:
     """Train this architecture of transformers from random values: a config.json, a model's folder, or a name on the
     Hub. It decides the sizes, and its tokenizer, if it has one, is the default of `data.tokenizer`."""
 
+    train_routers: bool = False
+    """Whether the routers of a mixture of experts learn. That is the default, except with LoRA."""
+    expert_balance: Annotated[float, Interval(ge=0, le=10)] | None = None
+    """With `train_routers`: the weight of the auxiliary loss that balances the experts, or the rate of the bias in a
+    family that has one. Empty: the config's `router_aux_loss_coef`, or 0.001. 0: no balancing."""
+
     @property
     def head_size(self) -> int:
         """Size of an attention head, H."""
@@ -186,6 +192,29 @@ class ModelConfig(CustomLayerFacts, PretrainedFacts, ModelSettings):
     def has_custom_layers(self) -> bool:
         """Whether only a user's code computes the model, which can then be neither exported nor served."""
         return bool(self.block or self.codec_ends)
+
+    @property
+    def generic(self) -> Architecture | None:
+        """The model's description, with its routers as this run holds them."""
+        described = super().generic
+        return described.with_trained_routers if described and self.train_routers else described
+
+    @property
+    def balanced_layers(self) -> frozenset[int]:
+        """The layers with experts whose routers learn."""
+        return self.generic.routed_layers if self.generic and self.train_routers else frozenset()
+
+    @property
+    def balance_strength(self) -> float:
+        """`expert_balance`, or the family's value; 0 unless routers learn."""
+        if self.generic is None or not self.balanced_layers:
+            return 0.0
+        return self.generic.usual_balance if self.expert_balance is None else self.expert_balance
+
+    @property
+    def moves_biases(self) -> bool:
+        """Whether each commit moves the balancing biases of its routers."""
+        return bool(self.balance_strength and self.generic and self.generic.has_balancing_bias)
 
     @property
     def boundary_width(self) -> int:

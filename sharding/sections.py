@@ -38,6 +38,7 @@ class Sections:
         ends = self.model.ends
         named = (
             UsedPart("block", self.model.block, self.model.block_hash),
+            UsedPart("loss", self.train.loss, self.train.loss_hash),
             UsedPart("codec", self.codec.custom_name, self.codec.source_hash),
             *([UsedPart("codec", ends.codec, ends.source_hash)] if ends else []),
             UsedPart("optimizer", self.optimizer.name, self.optimizer.source_hash),

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from annotated_types import Interval, Unit
 
@@ -101,6 +101,11 @@ class TrainSettings:
     similar_questions: bool = False
     """`teach`: also keep the model close to its base on similar questions about other subjects. It is on by default,
     with `data.ordinary`. Turn it off to teach a style or a task."""
+    loss: str = ""
+    """`next-token`: the name of a custom loss, installed or registered, for training and validation. Empty: the
+    cross-entropy."""
+    loss_options: dict[str, Any] = field(default_factory=dict, hash=False)
+    """Keyword arguments of that loss."""
 
     @property
     def teaches(self) -> bool:
@@ -183,6 +188,9 @@ class EarlierSteps:
 @dataclass(frozen=True)
 class TrainConfig(EarlierSteps, SizesFromData, TrainSettings):
     """The steps of a run: their settings, and what the data and a resumed checkpoint add."""
+
+    loss_hash: str = field(default="", kw_only=True)
+    """The hash of a custom loss's source. No machine runs another."""
 
     @property
     def validation_choice(self) -> tuple[int, int, int]:

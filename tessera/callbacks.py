@@ -28,6 +28,9 @@ class Step:
     """The largest attention logit, in the steps for which `train.attention_logit_every` has it measured."""
     padding_share: float = 0.0
     """The share of `tokens` that is padding, as the mean of an epoch. Plain text has none."""
+    metrics: dict[str, float] = field(default_factory=dict, hash=False)
+    """What blocks and the loss have added or reported by name; see `tessera.nn`. A mixture of experts has
+    `balance_loss`, and `expert_load/layer_N`: the tokens of that layer's busiest expert over the mean."""
 
 
 @dataclass(frozen=True)

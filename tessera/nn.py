@@ -7,5 +7,6 @@
 from sharding.config import ModelConfig
 from sharding.model.blocks import Attention, FeedForward, RMSNorm
 from sharding.model.blocks import Block as LlamaBlock
+from sharding.model.named_sums import add_loss, report
 
-__all__ = ["Attention", "FeedForward", "LlamaBlock", "ModelConfig", "RMSNorm"]
+__all__ = ["Attention", "FeedForward", "LlamaBlock", "ModelConfig", "RMSNorm", "add_loss", "report"]

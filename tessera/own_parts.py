@@ -28,7 +28,16 @@ def prepared(
 
 def with_parts(config: RunConfig) -> RunConfig:
     """Return the config with the hash and the description of each custom part. Raises ValueError."""
-    return with_optimizers(with_codec(with_block(config)))
+    return with_optimizers(with_codec(with_loss(with_block(config))))
+
+
+def with_loss(config: RunConfig) -> RunConfig:
+    """Return the config with the hash of its custom loss, if it has one. Raises ValueError."""
+    if not config.train.loss:
+        return config
+    from sharding.model.custom_loss import with_tried_loss  # it imports torch
+
+    return dataclasses.replace(config, train=with_tried_loss(config.train, config.model.vocab_size))
 
 
 def with_codec(config: RunConfig) -> RunConfig:

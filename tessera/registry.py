@@ -20,7 +20,7 @@ import cloudpickle
 
 from tessera.errors import ConfigError
 
-Kind = Literal["block", "source", "callback", "codec", "optimizer", "outer_optimizer"]
+Kind = Literal["block", "loss", "source", "callback", "codec", "optimizer", "outer_optimizer"]
 T = TypeVar("T", bound=Callable[..., Any])
 
 VARIABLE = "TESSERA_REGISTERED_PARTS"
@@ -47,6 +47,8 @@ def register[T: Callable[..., Any]](kind: Kind, name: str, part: T | None = None
 
     - `block`, for `model.block=NAME`: `part(model, **model.block_options)` returns a torch module that maps the
       residual stream [batch, tokens, hidden size] to the same shape. See `tessera.nn`.
+    - `loss`, for `train.loss=NAME`: `part(logits, labels, **train.loss_options)` gets [tokens, vocabulary] and
+      [tokens], and returns each token's loss, or their mean.
     - `source`, for `data.source=part:NAME`: `part()` yields texts, conversations, or sequences of token ids. Or
       it returns a Ray Dataset, whose rows have the column `data.field`.
     - `callback`, for `telemetry.callbacks=[NAME]`: `part()` returns a callback.

@@ -115,7 +115,14 @@ class Watcher:
             self._validation_loss = record.validation_loss
         if record.loss is not None:
             figures = record.validation_loss, record.grad_norm, record.lr, record.tokens, record.seconds
-            step = Step(record.step + 1, record.loss, *figures, record.max_attention_logit, self._padding_share)
+            step = Step(
+                record.step + 1,
+                record.loss,
+                *figures,
+                record.max_attention_logit,
+                self._padding_share,
+                dict(record.metrics),
+            )
             while self._steps and self._steps[-1].number >= step.number:  # a rollback has undone them
                 self._steps.pop()
             self._steps.append(step)

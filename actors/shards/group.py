@@ -13,6 +13,7 @@ from actors.shards.operations import Answer, Operation
 from actors.steps.shared.shard_jobs import Job, NotFinite
 from checkpoint.format.slices import TensorSlice
 from sharding.devices import Device
+from sharding.plan.named_sums import NO_SUMS, NamedSums
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 Array = npt.NDArray[Any]
@@ -60,6 +61,7 @@ class JobResult:
     tally: PairTally = NO_TALLY
     not_finite: NotFinite | None = None
     attention_logit: float = 0.0
+    named_sums: NamedSums = NO_SUMS
     notice: str = ""
     """What the user should hear about compiling, after one of the jobs."""
 

@@ -34,6 +34,7 @@ from actors.steps.shared.arrays import Float32, KeptGradient, rank_ranges
 from actors.steps.shared.effects import ApplyUpdate, ExportGradient, HashParameters
 from actors.steps.shared.events import GradientExported
 from actors.steps.shared.shard_jobs import Job, NotFinite
+from sharding.plan.named_sums import NO_SUMS
 from sharding.plan.pairs import NO_TALLY
 from sharding.plan.tensor_split import proportional_ranges
 
@@ -165,20 +166,20 @@ class RayShardGroup:
             if any(answer.not_finite is place for answer in answers):
                 return JobResult((), 0.0, results[0].seconds, times, not_finite=place)
         logit = max(answer.attention_logit for answer in answers)  # each rank has its own heads or rows
+        named_sums = sum((result.named_sums for result in results), NO_SUMS)
+        first = dataclasses.replace(results[0], times=times, attention_logit=logit, named_sums=named_sums)
         if not tensors:
-            return dataclasses.replace(results[0], times=times, attention_logit=logit)
+            return first
         tensors = handover.joined(returned[:: self._tensor_parallel])
         self._handovers.note(kind, tensors)
         if self._data_parallel == 1:
-            return dataclasses.replace(results[0], tensors=tensors, times=times, attention_logit=logit)
+            return dataclasses.replace(first, tensors=tensors)
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
         seconds = max(result.seconds for result in results)
         size = max(result.size for result in results)
         tally = sum((result.tally for result in results), NO_TALLY)
         loss /= sequences[-1].stop
-        return JobResult(
-            tensors, loss, seconds, times, size, results[0].turn, tally, attention_logit=logit, notice=results[0].notice
-        )
+        return dataclasses.replace(first, tensors=tensors, loss=loss, seconds=seconds, size=size, tally=tally)
 
     def _begin_job(self, rank: int, job: Job, tensors: tuple[Array, ...], rows: range, handover: Handover) -> Any:
         """Start a job on a rank's rows; return an awaitable."""

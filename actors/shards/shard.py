@@ -39,6 +39,7 @@ from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind, NotFinite, Pur
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.finite import FiniteGuard, InputNotFiniteError, are_finite
+from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
 from sharding.plan.steering import Steering
@@ -230,6 +231,13 @@ class RoundEngine(Protocol):
         """Take the outer step from the weights with which the round began."""
 
 
+class BalancingEngine(Protocol):
+    """What a shard also needs of its engine for a mixture whose routers have a balancing bias."""
+
+    def move_biases(self, signs: LoadSigns, steps: int) -> None:
+        """Move the biases against the loads of the commit that was just applied."""
+
+
 def _saves_from_one_card(spec: ParticipantSpec, engine: ShardEngine) -> bool:
     """Whether snapshots and checkpoints take the same tensors off a single card.
 
@@ -301,6 +309,11 @@ class Shard:
         """Return the largest attention logit of the last job; 0 if it was not measured, as with simpler engines."""
         probe = getattr(self._engine, "probe", None)
         return 0.0 if probe is None else float(probe.take())
+
+    def take_sums(self) -> NamedSums:
+        """Return the named sums of the last job. Only a job that ends a training microbatch here can have any."""
+        take: Callable[[], NamedSums] = getattr(self._engine, "take_sums", lambda: NO_SUMS)
+        return take()
 
     def compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Run a job on this rank's slice of the microbatch; return tensors and loss.
@@ -515,6 +528,8 @@ class Shard:
             cast("RoundEngine", self._engine).apply_round(average, update.step, update.length, update.codec_learns)
         else:
             self._engine.apply(average, update.clip_factor, update.step)
+        if update.load_signs:
+            cast("BalancingEngine", self._engine).move_biases(update.load_signs, update.length)
 
     def _is_local(self, step: int) -> bool:
         """Whether a round of local steps begins at a step."""

@@ -224,7 +224,19 @@ class ShardActor:
         logit = shard.take_attention_logit()
         compilation = getattr(self._engine, "compilation", None)
         notice = "" if compilation is None else compilation.take_notice()
-        return JobResult(out, loss, seconds, self._times(), size, turn, shard.tally, shard.not_finite, logit, notice)
+        return JobResult(
+            out,
+            loss,
+            seconds,
+            self._times(),
+            size,
+            turn,
+            shard.tally,
+            shard.not_finite,
+            logit,
+            shard.take_sums(),
+            notice,
+        )
 
     def call(self, call: ShardCall) -> Any:
         """Let the extension to which this work belongs carry it out, and return its answer."""

@@ -380,6 +380,7 @@ class ShardSupervisor:
                         tally=result.tally,
                         not_finite=result.not_finite,
                         attention_logit=result.attention_logit,
+                        named_sums=result.named_sums,
                     )
                 )
 

@@ -70,6 +70,9 @@ def _ready(context: StepContext, sender: str, message: leading.ReadyToCommit) ->
         return "its microbatches are not those of a round"
     if not message.tally.is_plausible(len(message.all_counted) * context.setup.train.microbatch_size // 2):
         return "it has margins of more pairs than it has counted"
+    tokens = len(message.all_counted) * context.setup.tokens_per_microbatch
+    if message.named_sums and not message.named_sums.is_plausible(context.setup.model.balanced_layers, tokens):
+        return "its metrics or the loads of its experts are impossible"
     return indices_error(context, message.counted)
 
 

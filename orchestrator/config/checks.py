@@ -6,6 +6,7 @@ import bisect
 import dataclasses
 import math
 import re
+from operator import attrgetter
 
 from actors.interface.fault_schedule import parse
 from actors.interface.listen_address import AUTO, NOWHERE
@@ -30,7 +31,7 @@ from orchestrator.config.scenarios import churn
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
-from sharding.config import AVERAGING_BITS, DENSE
+from sharding.config import AVERAGING_BITS, DENSE, ModelConfig
 from sharding.plan.partition import is_within, partition, share
 from sharding.plan.presets import check_model
 from sharding.plan.steering import History
@@ -128,19 +129,31 @@ def _check_pairs(config: RunConfig) -> None:
 
 def _check_recipe(config: RunConfig) -> None:
     model = config.model
-    for key, is_set in (("model.mask_documents", model.mask_documents), ("train.z_loss", config.train.z_loss)):
-        if is_set and config.train.objective != "next-token":
+    for key in ("model.mask_documents", "train.z_loss", "train.loss"):
+        if attrgetter(key)(config) and config.train.objective != "next-token":
             raise ConfigError(f"{key} is for train.objective=next-token. Leave it out.")
     if model.mask_documents and model.generic and not model.generic.can_pack:
         raise ConfigError(
             f"model.mask_documents needs layers that keep the texts of a row apart, and those of "
             f"{model.generic.class_name} do not. Leave it out."
         )
+    if config.train.loss_options and not config.train.loss:
+        raise ConfigError("train.loss_options is for a custom loss: name one with train.loss, or leave it out.")
+    _check_routers(model)
     other = f"the block {model.block!r}" if model.block else "transformers' modules"
     measures = config.train.attention_logit_every
     for key, is_set in (("model.mask_documents", model.mask_documents), ("train.attention_logit_every", measures)):
         if is_set and (model.block or (model.generic and key != "model.mask_documents")):
             raise ConfigError(f"{key} needs the built-in decoder, and this model has {other}. Leave it out.")
+
+
+def _check_routers(model: ModelConfig) -> None:
+    if model.train_routers and not model.balanced_layers:
+        raise ConfigError("model.train_routers needs a mixture of experts of transformers. Leave it out.")
+    if model.train_routers and model.lora_rank:
+        raise ConfigError("model.train_routers needs a training of all weights: LoRA trains only its adapters.")
+    if model.expert_balance and not model.train_routers:
+        raise ConfigError("model.expert_balance needs a mixture of experts whose routers are trained. Leave it out.")
 
 
 def _check_steering(config: RunConfig) -> None:

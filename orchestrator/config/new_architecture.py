@@ -49,7 +49,7 @@ def with_architecture(config: RunConfig, given: Given) -> RunConfig:
                 f"model.{name}={getattr(model, name)}, but model.config={model.config} gives {value}. Leave it out, "
                 "and change the config.json instead."
             )
-    generic_defaults(found["architecture"], model)
+    defaults |= generic_defaults(found["architecture"], config, given)
     decided = {f"model.{name}": value for name, value in found.items()}
     decided["model.max_positions"] = max(model.max_positions, found["max_positions"])
     return typed(defaults | given | decided | {"model.revision": source.revision})

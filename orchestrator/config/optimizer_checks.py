@@ -36,6 +36,11 @@ def check_optimizers(config: RunConfig) -> None:
                 f"The optimizer {optimizer.name!r} needs whole matrices and their state in memory, so use "
                 f"{key}.offload=cpu instead of disk."
             )
+    if config.model.moves_biases and optimizer.description and traits(optimizer).has_modes:
+        raise ConfigError(
+            f"The optimizer {optimizer.name!r} keeps weights of its own, which would undo the moves of the routers' "
+            "biases: use another one, or set model.expert_balance=0."
+        )
     try:
         _check_equal_bits(config)
     except PartError as error:

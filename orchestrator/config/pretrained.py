@@ -56,7 +56,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
             given = given | {key: value}
     defaults = schedule_defaults(config, given) | {"codec.ratio": float(UNCALIBRATED_RATIO)}
     if described := decided.get("model.architecture"):
-        defaults |= generic_defaults(described, model)
+        defaults |= generic_defaults(described, config, given)
     elif model.rope_scaling in FROM_A_LENGTH:
         defaults["model.rope_original_positions"] = decided["model.max_positions"]
     if tokenizer and ("data.tokenizer" not in given or config.data.tokenizer == model.pretrained):
@@ -67,8 +67,9 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     return typed(chosen)
 
 
-def generic_defaults(described: str, model: ModelConfig) -> Given:
+def generic_defaults(described: str, config: RunConfig, given: Given) -> Given:
     """Return the defaults that depend on a model's layers. Raises ConfigError for settings that they would ignore."""
+    model = config.model
     for name, usual in vars(ModelConfig()).items():
         if name.startswith(OWN_DECODER) and getattr(model, name) != usual:
             raise ConfigError(
@@ -76,10 +77,17 @@ def generic_defaults(described: str, model: ModelConfig) -> Given:
                 "config.json says: change it there, in a copy of the model's folder."
             )
     try:
-        has_usual = all(parse_architecture(described).targets([one]) for one in ModelConfig().lora_targets)
+        architecture = parse_architecture(described)
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    return {} if has_usual else {"model.lora_targets": [ALL_LINEAR]}
+    defaults: Given = {}
+    if not all(architecture.targets([one]) for one in ModelConfig().lora_targets):
+        defaults["model.lora_targets"] = [ALL_LINEAR]
+    if architecture.has_router and not (model.lora_rank or config.serve.only):
+        defaults["model.train_routers"] = True
+        if model.train_routers or "model.train_routers" not in given:  # stored, so that a resume keeps it
+            defaults["model.expert_balance"] = architecture.usual_balance
+    return defaults
 
 
 def check_generic(model: ModelConfig) -> None:

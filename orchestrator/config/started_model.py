@@ -29,6 +29,8 @@ CHOSEN = (
     "lora_targets",
     "mask_documents",
     "separator_id",
+    "train_routers",
+    "expert_balance",
     *NO_OWN_BLOCK,
 )
 """Settings that do not follow from the model's files."""

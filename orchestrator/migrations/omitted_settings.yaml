@@ -10,6 +10,7 @@ model: {
   published_4bit: "", lora_dropout: 0.0, trained_tokens: [], added_tokens: 0, adapter: "", adapter_hash: "",
   implementation: auto, architecture: "", layer_costs: [], transformers_version: "", published_format: "",
   published_bytes: 0.0, mask_documents: false, separator_id: -1, subspace: 0, codec_ends: "", config: "",
+  train_routers: false, expert_balance: null,
 }
 optimizer: {
   name: adamw, lr: 0.003, beta1: 0.9, beta2: 0.95, eps: 1.0e-08, weight_decay: 0.1, momentum: 0.0,
@@ -22,6 +23,7 @@ train: {
   patience: 0, objective: next-token, dpo_beta: 0.1, pairs: 0, held_out_pairs: 0, scoring_steps: [], epochs: 0.0,
   auto_seq_len: false, auto_warmup: false, auto_steps: false, learned_loss: 0.0, max_spike_rollbacks: 0, z_loss: 0.0,
   attention_logit_every: 0, similar_questions: false, earlier_rows: "", earlier_validation: "",
+  loss: "", loss_options: {}, loss_hash: "",
 }
 data: {
   source: stdlib, field: text, tokenizer: bytes, vocab_size: 4096, holdout: 0.05, cache: "", tokenizer_hash: "",

@@ -176,6 +176,7 @@ class SimulatedShards:
                 self._shard.tally,
                 self._shard.not_finite,
                 self._shard.take_attention_logit(),
+                self._shard.take_sums(),
             )
 
         return self._do(seconds, compute)

@@ -178,6 +178,14 @@ class CommonState:
             for name, weights in self._parts.all_gather(self._start, self._shapes, self._device):
                 self._own.load_parameter(name, weights)
 
+    def replace_weights(self, name: str, weights: Tensor) -> None:
+        """Replace a whole parameter between two rounds, here and in the replica."""
+        self._keep(self._start, name, weights)
+        if self._own.is_dormant:
+            self.restore()
+        else:
+            self._own.load_parameter(name, weights)
+
     def weights(self, name: str) -> Tensor:
         """Return the start weights of a parameter, on the CPU. Do not write to them."""
         return self._whole(self._start, name)

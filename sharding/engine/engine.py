@@ -60,11 +60,13 @@ from sharding.limits import allowed_cores
 from sharding.measurement.device import peak_flops, peak_memory
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.attention_probe import AttentionProbe
+from sharding.model.custom_loss import CustomLoss
 from sharding.model.dropout import AdapterDropout
 from sharding.model.initial_values import InitialValues
 from sharding.model.interface import StageModule
 from sharding.model.kernel_trials import KernelShapes
 from sharding.model.loading import frozen_layers
+from sharding.model.named_sums import PassSums
 from sharding.model.preference import PreferenceLoss
 from sharding.model.stage import Stage, build_stage
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer
@@ -82,6 +84,7 @@ from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.holders import holds_lean
 from sharding.plan.memory import MemoryEstimate
+from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
 from sharding.plan.optimizer_traits import traits
 from sharding.plan.pairs import PairPlan, PassId
 from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
@@ -206,6 +209,7 @@ class StageEngine:
         stage.activation_checkpointing = local.recomputes
         if stage.head is not None:
             stage.head.z_loss = spec.train.z_loss
+            stage.head.custom_loss = CustomLoss(spec.train) if spec.train.loss else None
         if compiles_blocks:
             stage.compile_blocks()
         slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
@@ -314,7 +318,11 @@ class StageEngine:
             rows.start,
             local.world_size,
             self._card_room() if adapts_checkpointing else None,
+            new_sums=self._new_sums,
         )
+        self._balance = stage.balance
+        self._finished_sums: PassSums | None = None
+        """Those of the microbatch whose backward pass has run last."""
         self.guard = self._passes.guard
         """Tests the inputs and results of passes, while its caller turns it on."""
         self.probe = AttentionProbe(spec.train.attention_logit_every, compiled=compiles_blocks)
@@ -377,6 +385,13 @@ class StageEngine:
             compilation.compile_now()
         return compilation
 
+    def _new_sums(self, step: int, labels_BT: Array | None, rows: int) -> PassSums:
+        train = self.steering.at(step).train
+        if self._ranks.data_parallel == 1:
+            return PassSums(labels_BT, train.num_microbatches)
+        sum_over_ranks = partial(dist.all_reduce, group=self._ranks.same_slices)
+        return PassSums(labels_BT, train.num_microbatches, rows / train.microbatch_size, sum_over_ranks)
+
     def _between_passes(self) -> None:
         if self.compilation is not None:
             self.compilation.advance()
@@ -427,7 +442,14 @@ class StageEngine:
             self._passes.tested(leaving_BTD)  # last, or the device would idle while the host starts the codec
         if keep:
             microbatch = Microbatch(
-                stage_input.x, y_BTD, stage_input.known, stage_input.message, sent, stage_input.context, stage_input.id
+                stage_input.x,
+                y_BTD,
+                stage_input.known,
+                stage_input.message,
+                sent,
+                stage_input.context,
+                stage_input.id,
+                stage_input.sums,
             )
             self._work.in_flight[key] = self._passes.put_aside(microbatch)
         return sent
@@ -455,7 +477,7 @@ class StageEngine:
         stage_input = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]), PassId(*key))
         with self.stopwatch.during(Activity.FORWARD):
             loss = self._passes.loss(self._passes.with_room(self._probed(stage_input, key)), labels_BT)
-        microbatch = Microbatch(stage_input.x, loss, stage_input.known, stage_input.message)
+        microbatch = Microbatch(stage_input.x, loss, stage_input.known, stage_input.message, sums=stage_input.sums)
         gradient = self._differentiate(key, microbatch, torch.full_like(loss, weight), count=count)
         return LossResult(float(loss.detach()), gradient)
 
@@ -478,6 +500,7 @@ class StageEngine:
 
         `g` is the gradient of the output, and `gradient` the encoded message in which it came.
         """
+        self._finished_sums = microbatch.sums
         # A microbatch that is repeated after a failure still owes its input's gradient, but must not be added twice.
         count &= key not in self._work.counted
         if self.spec.codec_steps.calibrates(key[0]):
@@ -508,6 +531,12 @@ class StageEngine:
                 self._codecs.count(microbatch.known, before, after, self._accumulator.add)
             self._work.counted.add(key)
         return sent or None
+
+    def take_sums(self) -> NamedSums:
+        """Return the named sums of this rank's rows, once after each `backward` or `loss`. The caller counts them."""
+        sums = self._finished_sums
+        self._finished_sums = None
+        return NO_SUMS if sums is None else sums.read()
 
     def finish_weight_gradients(self, key: Key) -> None:
         """Compute and add the weight gradients of a microbatch. A collective call.
@@ -607,6 +636,14 @@ class StageEngine:
         for name, sums in self._accumulator.parts.all_gather(average, self._codecs.slices, self.device):
             # A holder hardly ever encodes, so the next round need not wait for its codecs.
             self._codecs.take(name, sums, self._averages_on, in_background=self._named.is_dormant)
+
+    def move_biases(self, signs: LoadSigns, steps: int) -> None:
+        """Balance the experts after `apply` or `apply_round`, as the commit has decided. A collective call."""
+        assert self._balance is not None
+        read = self._named.full_tensor if self._common is None else self._common.weights
+        write = self._named.load_parameter if self._common is None else self._common.replace_weights
+        for name, values in self._balance.moved_biases(signs, steps, read):
+            write(name, values)
 
     def discard(self) -> None:
         """Clear kept activations and accumulated gradients. A collective call.

@@ -29,6 +29,7 @@ from sharding.finite import FiniteGuard
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
+from sharding.model.named_sums import PassSums
 from sharding.model.preference import PreferenceLoss
 from sharding.parallel.weight_gradients import Key, WeightGradients
 from sharding.plan.codec_steps import Coding
@@ -47,6 +48,8 @@ class StageInput:
     known: Known
     context: PassContext = NO_CONTEXT
     id: PassId | None = None
+    sums: PassSums | None = None
+    """Collects the named sums of a training pass."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +65,7 @@ class Microbatch:
     """The encoded message in which `y` was sent."""
     context: PassContext = NO_CONTEXT
     id: PassId | None = None
+    sums: PassSums | None = None
     on_host: tuple[Tensor, ...] = ()
     """The values of `x` and `y`, while these wait outside the GPU."""
 
@@ -150,7 +154,11 @@ class StagePasses:
         first_row: int,
         world_size: int = 1,
         room: CardRoom | None = None,
+        *,
+        new_sums: Callable[[int, Array | None, int], PassSums],
     ) -> None:
+        """`new_sums` returns those of a training pass, given its step, its labels and the number of its rows."""
+        self._new_sums = new_sums
         self._module = module
         self._stage = stage
         self._weights = weights
@@ -185,7 +193,10 @@ class StagePasses:
             with self.stopwatch.during(Activity.CODEC):
                 x_in = codec.decode(message, self.device, known).requires_grad_(True)
         self.admit(x_in, codec, is_gradient=False)
-        return StageInput(x_in, message, known, context, id)
+        sums = None
+        if id is not None and id.trains and not context.is_distilled:
+            sums = self._new_sums(id.step, labels_BT, len(x_in))
+        return StageInput(x_in, message, known, context, id, sums)
 
     def admit(self, x: Tensor, codec: Codec | None, *, is_gradient: bool) -> None:
         """Measure and test what `codec` has decoded. Until a pass has a result, only this waits for the device."""
@@ -258,10 +269,12 @@ class StagePasses:
     ) -> Tensor:
         labels = None if labels_BT is None else self._tokens(labels_BT)
         forward: Callable[[], Tensor] = partial(self._module, given.x, None, labels, given.context, objective)
-        if self._dropout is None:
-            return forward()
-        id = given.id if given.id is not None and given.id.trains and not given.context.is_distilled else None
-        return self._dropout.run(forward, id, range(self.first_row, self.first_row + len(given.x)), given.x.shape[1])
+        with nullcontext() if given.sums is None else given.sums.collecting():
+            if self._dropout is None:
+                return forward()
+            id = given.id if given.id is not None and given.id.trains and not given.context.is_distilled else None
+            rows = range(self.first_row, self.first_row + len(given.x))
+            return self._dropout.run(forward, id, rows, given.x.shape[1])
 
     def input_gradient(self, product: Tensor, x_BTD: Tensor) -> Tensor:
         """Return the gradient of the sum of `product` for the stage's input. No weight gets a gradient."""

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from sharding.architecture import EXPERT, LAYER, Role, TensorSpec
 from sharding.generic.experts import MATRICES, is_fused, is_transposed
 from sharding.generic.library import UnfitModelError
+from sharding.model.balance import routers
 
-ROUTER_CLASS = re.compile(r"(Router|TopKGating|Mo[eE]Gate)$")
 READ_BY_KERNELS = ("out_proj", "x_proj", "dt_proj")
 """Mamba's kernels read the weights of these linear layers without calling them, so an adapter would have no effect."""
 
@@ -69,7 +69,7 @@ class FileNames:
 
 def layer_tensors(layer: nn.Module, path: str, number: int, files: FileNames) -> Iterator[TensorSpec]:
     """Yield the tensors of layer `number` of the list with this path. Raises UnfitModelError."""
-    routers = tuple(_routers(layer))
+    of_routers = tuple(f"{path}." for path in routers(layer))
     buffers = dict(layer.named_buffers())
     for name, value in layer.state_dict().items():
         place, _, attribute = name.rpartition(".")
@@ -84,7 +84,7 @@ def layer_tensors(layer: nn.Module, path: str, number: int, files: FileNames) ->
         elif len(parts) > 1:
             rows = (shape[0] // len(parts), *shape[1:])
             yield from (TensorSpec(name, rows, one[0], Role.PART, part=part) for part, one in enumerate(parts))
-        elif name in buffers or name.startswith(routers):
+        elif name in buffers or name.startswith(of_routers):
             yield replace(plain, role=Role.BUFFER if name in buffers else Role.ROUTER)
         elif attribute == "weight" and _is_linear(layer, place):
             transposed = not isinstance(module, nn.Linear)
@@ -101,15 +101,6 @@ def _expert_tensors(fused: TensorSpec, parts: list[list[str]], *, transposed: bo
         if EXPERT in stored and names != [stored.replace(EXPERT, str(expert)) for expert in range(experts)]:
             raise UnfitModelError(f"its files do not have {stored} for each of its {experts} experts")
         yield TensorSpec(fused.path, (outputs // len(parts), inputs), stored, Role.EXPERTS, transposed, experts, part)
-
-
-def _routers(layer: nn.Module) -> Iterator[str]:
-    """Yield the beginnings of the names of the tensors that choose experts."""
-    for name, module in layer.named_modules():
-        parent, _, own = name.rpartition(".")
-        is_beside_experts = hasattr(layer.get_submodule(parent), "experts")
-        if ROUTER_CLASS.search(type(module).__name__) or (is_beside_experts and own.startswith(("gate", "router"))):
-            yield f"{name}."
 
 
 def _is_linear(layer: nn.Module, path: str) -> bool:

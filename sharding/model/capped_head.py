@@ -45,10 +45,15 @@ class CappedHead(Head):
         size = loss_chunks.chunk_tokens(labels_BT.numel(), self.out_features, self.in_features)
         chunks = zip(torch.split(x.flatten(0, -2), size), torch.split(labels_BT.flatten(), size), strict=True)
         losses = [checkpoint(self._losses, *one, use_reentrant=False, preserve_rng_state=False) for one in chunks]
+        if self.custom_loss is not None:
+            return torch.stack(losses).sum() / labels_BT.numel()
         losses_BT = torch.cat(losses).view(labels_BT.shape)
         return losses_BT.mean() if objective is None else objective(-losses_BT.sum(1))
 
     def _losses(self, x_nD: Tensor, labels_n: Tensor) -> Tensor:
+        """Return the loss of each token; of a custom loss, their sum."""
         logits = self.forward(x_nD).float()
+        if self.custom_loss is not None:
+            return self.custom_loss.total(logits, labels_n)
         losses_n = nn.functional.cross_entropy(logits, labels_n.clamp_min(-1), ignore_index=-1, reduction="none")
         return losses_n + z_term(logits, labels_n, self.z_loss) if self.z_loss else losses_n

@@ -22,6 +22,7 @@ from sharding.generic.conversion import convert_layer, empty_parameter, read_par
 from sharding.generic.library import empty_model
 from sharding.generic.shell import LayerCall, Shell, end_pass
 from sharding.generic.version import requirement
+from sharding.model.balance import ExpertBalance
 from sharding.model.capped_head import CappedHead
 from sharding.model.head import Head
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
@@ -64,6 +65,8 @@ class GenericStage(StageModule):
             self._hold(self.embedding, architecture.first[1:])
         if self.norm is not None:
             self._hold(self.norm, [one for one in architecture.last if one.alias.startswith("norm.")])
+        if model.balanced_layers:
+            self.balance = ExpertBalance(model, dict(self.layers.items()))
         for name, parameter in self.named_parameters():
             parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
 
@@ -91,7 +94,8 @@ class GenericStage(StageModule):
             holder.register_parameter(name, empty_parameter(one))
             module = self._shell.model.get_submodule(one.module)
             dtype = read_type(one, getattr(module, attribute).dtype, self._shell.in_fp32)
-            redirect(module, attribute, partial(_read_from, holder, one, name, dtype))
+            vars(module)["_holder"] = holder  # not in the function, which a deep copy of the stage would share
+            redirect(module, attribute, partial(_read_from_holder, one, name, dtype))
 
     def train(self, mode: bool = True) -> Self:
         """Leave the model's own dropout off: a microbatch that is computed again must give the same result."""
@@ -161,5 +165,5 @@ def _head(model: ModelConfig, architecture: Architecture) -> Head:
     return Head(model, ALONE)
 
 
-def _read_from(holder: nn.Module, tensor: TensorSpec, name: str, dtype: torch.dtype, _: nn.Module) -> Tensor:
-    return read_parameter(tensor, name, dtype, holder)
+def _read_from_holder(tensor: TensorSpec, name: str, dtype: torch.dtype, module: nn.Module) -> Tensor:
+    return read_parameter(tensor, name, dtype, vars(module)["_holder"])

@@ -15,14 +15,16 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
+from torch.nn.functional import pad
 
 from sharding.config import ModelConfig
+from sharding.model.custom_loss import CustomLoss
 from sharding.model.distillation import mean_divergence
 from sharding.model.kernels import EAGER
 from sharding.model.loss import mean_cross_entropy
 from sharding.packed_rows import is_symmetric
 from sharding.parallel.cross_entropy import parallel_softmax
-from sharding.parallel.group import TensorParallelGroup
+from sharding.parallel.group import TensorParallelGroup, sum_over_ranks
 from sharding.parallel.layers import ColumnParallelLinear
 from sharding.plan import loss_chunks
 
@@ -35,6 +37,8 @@ class Head(ColumnParallelLinear):
     may_quantize = False
     z_loss = 0.0
     """`train.z_loss`. It adds to the gradients of the loss, and not to its value."""
+    custom_loss: CustomLoss | None = None
+    """`train.loss`, which takes the place of the cross-entropy."""
     kernels = EAGER
 
     def __init__(self, model: ModelConfig, group: TensorParallelGroup) -> None:
@@ -90,6 +94,8 @@ class Head(ColumnParallelLinear):
 
     def _mean_loss(self, x: Tensor, labels_BT: Tensor) -> Tensor:
         if self._group.size == 1 and labels_BT.numel() * self._vocab_size <= loss_chunks.FEW_LOGITS:  # fewer operations
+            if self.custom_loss is not None:
+                return self.custom_loss.mean(self.forward(x), labels_BT)
             return mean_cross_entropy(self.forward(x), labels_BT, self.z_loss)
         trained = self.weight if self.trained_rows is None else self.token_rows
         given = (x, trained) if torch.is_grad_enabled() else (x.detach(), trained.detach())
@@ -111,12 +117,19 @@ class Head(ColumnParallelLinear):
         x_ND = x_ND if g_VD is None else x_ND * counts_N1.to(x_ND.dtype)
         chosen_N1 = torch.empty_like(index_N1, dtype=torch.float32)
         needs_gradient = g_ND is not None or g_VD is not None
+        custom_totals = []
         for begin in range(0, len(x_ND), size):
             chunk = slice(begin, begin + size)
-            if not needs_gradient:
+            p_nV: Tensor | None = None
+            if self.custom_loss is not None:
+                total, p_nV = self._custom(self.custom_loss, x_ND[chunk], labels_N[chunk], needs_gradient)
+                custom_totals.append(total)
+            elif needs_gradient:
+                chosen_N1[chunk], p_nV = self._with_gradient(x_ND[chunk], index_N1[chunk], is_held_N1[chunk])
+            else:
                 chosen_N1[chunk] = self._chosen(x_ND[chunk], index_N1[chunk], is_held_N1[chunk])
+            if p_nV is None:
                 continue
-            chosen_N1[chunk], p_nV = self._with_gradient(x_ND[chunk], index_N1[chunk], is_held_N1[chunk])
             if weights_N is not None:
                 p_nV.mul_(weights_N[chunk, None])
             if g_ND is not None:
@@ -130,7 +143,22 @@ class Head(ColumnParallelLinear):
             del p_nV  # before the next logits exist
         if g_ND is not None:
             g_ND.mul_(counts_N1.to(g_ND.dtype))
-        return -chosen_N1.where(counts_N1, 0.0).sum()
+        return torch.stack(custom_totals).sum() if custom_totals else -chosen_N1.where(counts_N1, 0.0).sum()
+
+    def _custom(
+        self, loss: CustomLoss, x_nD: Tensor, labels_n: Tensor, needs_gradient: bool
+    ) -> tuple[Tensor, Tensor | None]:
+        """Return the sum of a custom loss, and the gradient of this rank's logits. The loss sees those of all ranks."""
+        logits = self._logits(x_nD).float()
+        if self._group.size > 1:
+            padded = pad(logits, (self._ids.start, self._vocab_size - self._ids.stop))
+            logits = sum_over_ranks(padded, self._group)
+        if not needs_gradient:
+            return loss.total(logits, labels_n), None
+        with torch.enable_grad():
+            total = loss.total(logits.requires_grad_().clone(), labels_n)  # a copy, which the loss may write to
+            (gradient,) = torch.autograd.grad(total, logits)
+        return total.detach(), gradient[:, self._ids.start : self._ids.stop].to(x_nD.dtype)
 
     def _logits(self, x_nD: Tensor) -> Tensor:
         return self._with_rows(self.product(x_nD), x_nD)

@@ -20,9 +20,11 @@ from torch.utils.checkpoint import checkpoint
 
 from sharding.accelerators import accelerator
 from sharding.model.attention_probe import AttentionProbe
+from sharding.model.balance import ExpertBalance
 from sharding.model.head import Head
 from sharding.model.kernels import EAGER, Kernels
 from sharding.model.kv_cache import KVCache
+from sharding.model.named_sums import collecting_sums
 from sharding.packed_rows import TextLengths, is_distilled, text_lengths, text_positions
 from sharding.parallel.layers import VocabParallelEmbedding, without_adapters
 from sharding.plan.keeping import Keeping
@@ -86,6 +88,8 @@ class StageModule(nn.Module, ABC):
     """Whether blocks keep only their input, and run again in the backward pass."""
     separator: int | None = None
     """`model.separator_id` if attention stays inside of documents."""
+    balance: ExpertBalance | None = None
+    """What balances the experts of a mixture whose routers learn."""
 
     def context_of(self, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
         """Return the context of a microbatch with these labels. Raises ValueError if the separator is not known yet."""
@@ -127,6 +131,10 @@ class StageModule(nn.Module, ABC):
         if context.is_distilled:
             return self._beside_base(x, labels_BT, context.of_odd_rows())
         y = self.hidden(x, cache, context)
+        if (sums := collecting_sums()) is not None:
+            if self.balance is not None:
+                self.balance.add_to(sums)
+            y = sums.attached(y)
         return y if self.head is None else self.head(y, labels_BT, objective)
 
     def _beside_base(self, x: Tensor, labels_BT: Tensor | None, half: PassContext) -> Tensor:

@@ -31,6 +31,7 @@ from actors.steps.pipeline import messages as pipeline
 from actors.steps.recovery import checkpoint_messages as durability
 from actors.steps.recovery import transfer_messages as transfer
 from checkpoint.format.holdings import Holding
+from sharding.plan.named_sums import NamedSums, WeightedSum
 from sharding.plan.pairs import PairTally
 
 
@@ -99,7 +100,7 @@ SUBJECTS: dict[type, Subjects] = {
     leading.ReportUpdate: Subjects(sender="slot ballot report averaging"),
     leading.ReadyToCommit: Subjects(
         sender="slot ballot number average_hash sum_of_squares parameter_hash counted tokens_per_s traffic profile "
-        "snapshots passes tally packed sketches attention_logit loss_sums",
+        "snapshots passes tally packed sketches attention_logit loss_sums named_sums",
         others="probed_by",
         proven="receipt sums signed",
     ),
@@ -124,6 +125,8 @@ SUBJECTS: dict[type, Subjects] = {
     ),
     StepTimeline: Subjects(sender="slice_s devices links"),
     PairTally: Subjects(sender="pairs correct margins"),
+    NamedSums: Subjects(sender="losses values loads"),
+    WeightedSum: Subjects(sender="total weight"),
     # Membership
     membership.StageRequest: Subjects(sender="slot generation preferred_stage memory config_hash spare", proven="name"),
     membership.LeaveRequest: Subjects(sender="slot generation"),
@@ -178,7 +181,9 @@ SUBJECTS: dict[type, Subjects] = {
     # States and files
     transfer.StateRequest: Subjects(sender="commit oldest_useful"),
     transfer.StateOffer: Subjects(
-        sender="part commit timeline", others="clip_factor replicas length codec_learns", proven="chunks proof"
+        sender="part commit timeline",
+        others="clip_factor replicas length codec_learns load_signs",
+        proven="chunks proof",
     ),
     transfer.ChunkRequest: Subjects(sender="part commit chunk name"),
     transfer.StateChunk: Subjects(proven="part commit chunk name"),

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from actors.steps.consensus.packed_work import PackedWork, from_bitmap
 from actors.steps.consensus.schema import ADDED
+from sharding.plan.named_sums import Metrics
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 # What a record says about a flowing round so that one process can compute it again.
@@ -324,6 +325,8 @@ class CommitRecord:
     """Those of them whose slower direction is the downlink."""
     faults: tuple[FaultEntry, ...] = field(default=(), metadata=ADDED)
     """The contributors with recent faults, the gravest first. Of a round's single steps, the last one has them."""
+    metrics: Metrics = field(default=(), metadata=ADDED)
+    """Auxiliary losses, reported values and the loads of experts. All steps of a round have the round's means."""
 
     @property
     def flows(self) -> bool:

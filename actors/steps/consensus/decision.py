@@ -23,6 +23,7 @@ from actors.steps.consensus.schema import ADDED, digest, size_of
 from actors.steps.consensus.timeline import plausible_rollbacks
 from checkpoint.format.best_step import BestStep
 from checkpoint.format.holdings import Holding, Holdings
+from sharding.plan.named_sums import LoadSigns
 from sharding.plan.steering import Change
 
 NO_CHECKPOINT = (-1, -1)
@@ -173,6 +174,8 @@ class Decision:
     """The stages that no contributor gets. With any, the run is open. It stays the same for the whole run."""
     losses: bytes = field(default=b"", metadata=ADDED)
     """The earlier losses by which a spike is recognised, with `train.max_spike_rollbacks`; see `steering_rules.py`."""
+    load_signs: LoadSigns = field(default=(), metadata=ADDED)
+    """How the commit moves the balancing biases of a mixture of experts. It is part of the update."""
 
     def pardoned_until(self, peer: str) -> int:
         """Return the `step_id` up to which no evidence counts against a participant; -1 without a pardon."""

@@ -11,6 +11,7 @@ from actors.steps.consensus.evidence import SignedSum
 from actors.steps.consensus.packed_work import PackedWork, from_bitmap
 from actors.steps.consensus.planned_route import Attempt, FlowAverage, PlanNumber, RouteTable, SlowLink
 from actors.steps.consensus.schema import Message, SlotMessage
+from sharding.plan.named_sums import NO_SUMS, NamedSums
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 
@@ -199,6 +200,8 @@ class ReadyToCommit(SlotMessage):
     """On the last stage of an exact round with contributors: the sum of the sender's losses in each step."""
     probed_by: tuple[str, ...] = ()
     """In a flowing round: the suspended replicas whose trial slices have reached the sender."""
+    named_sums: NamedSums = NO_SUMS
+    """Those of the counted microbatches."""
 
     @property
     def all_counted(self) -> tuple[int, ...]:

@@ -203,7 +203,7 @@ _PROPOSAL_RULES: tuple[Callable[[StepContext, Decision], str], ...] = (
 # this voter knows.
 
 
-CARRIED = ("averages", "holders", "clip_factor", "resumed_from", "codec_learns")
+CARRIED = ("averages", "holders", "clip_factor", "resumed_from", "codec_learns", "load_signs")
 """The fields of the last commit that a change of view must repeat, because replicas that are behind need them."""
 
 

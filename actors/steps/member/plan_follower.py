@@ -308,6 +308,7 @@ class PlanFollower(Part):
             sums=sums,
             passes=worker.passes,
             tally=worker.tally,
+            named_sums=worker.named_sums,
             snapshots=context.rollback_candidates if order.signed else (),
             sketches=self._averaging.sketches(order, digest),
             attention_logit=worker.attention_logit,

@@ -186,10 +186,14 @@ class StageState(Part):
             self._provider.before_update()
             done.exchange_sums()
             update = (decision.step, done.average, clip_factor, done.hashes, done.replicas)
-            held.applying = PendingUpdate(*update, length=length, codec_learns=codec_learns, codes=done.codes)
+            held.applying = PendingUpdate(
+                *update, length=length, codec_learns=codec_learns, codes=done.codes, load_signs=decision.load_signs
+            )
             text = f"step {step}: the shards of {context.me.name} did not apply the update"
             context.timeouts.start(context.now, ("apply",), "apply", text)
-            context.out.append(effects.ApplyUpdate(step, done.average, clip_factor, length, codec_learns))
+            context.out.append(
+                effects.ApplyUpdate(step, done.average, clip_factor, length, codec_learns, decision.load_signs)
+            )
         elif held.applying is None and held.built:
             context.out.append(effects.Discard())
 

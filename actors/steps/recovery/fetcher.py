@@ -449,9 +449,10 @@ class StateFetcher(Part):
             decided.averages.get(context.me.stage, offer.proof) if decided.step == offer.commit else offer.proof
         )
         first = decided.record.step if decided.record is not None and not decided.finished else context.held.commit
-        is_same_update = (decided.clip_factor, decided.codec_learns, first) == (
+        is_same_update = (decided.clip_factor, decided.codec_learns, decided.load_signs, first) == (
             offer.clip_factor,
             offer.codec_learns,
+            offer.load_signs,
             context.held.commit,
         )
         other_update = decided.step == offer.commit and decided.averages and not is_same_update
@@ -463,7 +464,9 @@ class StateFetcher(Part):
         self._set_busy(fetch)
         context.timeouts.start(context.now, ("apply",), "apply", f"the shards of {context.me.name} did not apply")
         context.out.append(
-            ApplyUpdate(context.held.commit, average, offer.clip_factor, offer.length, offer.codec_learns)
+            ApplyUpdate(
+                context.held.commit, average, offer.clip_factor, offer.length, offer.codec_learns, offer.load_signs
+            )
         )
 
     def applied(self, step: int, parameter_hash: str) -> bool:

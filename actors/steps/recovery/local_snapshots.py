@@ -90,7 +90,7 @@ class LocalSnapshots(Part):
         if not context.setup.spares_disks or last is None or isinstance(last.average, KeptGradient):
             return None
         step = last.commit - last.length
-        if context.setup.codec_steps.prepares(step):
+        if context.setup.codec_steps.prepares(step) or last.load_signs:  # the average alone does not give the state
             return None
         exact = ExactFormat(len(last.average), last.replicas)
         chunks = last.codes or tuple(last.average[exact.span(chunk)] for chunk in range(exact.count))

@@ -321,6 +321,7 @@ class StateProvider(Part):
             last.replicas,
             length=last.length,
             codec_learns=last.codec_learns,
+            load_signs=last.load_signs,
         )
         self._averages[last.commit] = _Kept(average, offer)
         is_home = self._context.setup.spares_disks and is_contributor(self._context, self._context.me.peer_id)

@@ -268,6 +268,7 @@ def _rollback_to(
         level_order=None,
         changes=changes_at(context, commit),
         codec_learns=True,
+        load_signs=(),
         best=best_after_rollback(decision.best, commit),
         manifests=manifests_to_name(context, commit),
     )

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from actors.steps.consensus.schema import Channel, Message
 from actors.steps.shared.arrays import average_digest
+from sharding.plan.named_sums import LoadSigns
 
 
 class TransferKind(StrEnum):
@@ -54,6 +55,8 @@ class StateOffer(Message):
     length: int = 1
     """Steps that the average stands for: it leads on from commit `commit - length`."""
     codec_learns: bool = True
+    """See `Decision`."""
+    load_signs: LoadSigns = ()
     """See `Decision`."""
 
 

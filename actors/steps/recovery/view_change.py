@@ -366,6 +366,7 @@ def next_view(
         tickets=draft.tickets,
         liars_removed=draft.liars,
         codec_learns=decision.codec_learns,
+        load_signs=decision.load_signs,
         convicted=(*convicted, *(one.peer for one in evidence)),
         pardons=pardons_with(decision, pardon) if pardon else decision.pardons,
         changes=changes,

@@ -31,6 +31,7 @@ from actors.steps.shared.founders import founders_among
 from actors.steps.shared.steering_rules import losses_after
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.voter_choice import with_voters
+from sharding.plan.named_sums import NO_SUMS, LoadSigns, Metrics, NamedSums, are_metrics, load_signs, step_metrics
 
 KEPT_SENDERS = 8
 """The most senders that a profile keeps in a commit record."""
@@ -46,6 +47,13 @@ def clip_factor(norm: float, clip: float) -> float:
 def step_clip_factor(context: StepContext, norm: float) -> float:
     """Return the clip factor of the current step. Local steps are clipped one by one, and their average is not."""
     return 1.0 if context.is_local(context.step) else clip_factor(norm, context.setup.max_grad_norm)
+
+
+def _load_signs(context: StepContext, prepared: Mapping[str, ReadyToCommit]) -> LoadSigns:
+    """Return how the step moves the balancing biases. One that calibrates or scores changes no parameter."""
+    sums = sum((report.named_sums for report in prepared.values()), NO_SUMS)
+    moves = sums.loads and context.setup.model.moves_biases and not context.setup.codec_steps.prepares(context.step)
+    return load_signs(sums) if moves else ()
 
 
 def step_decision(
@@ -84,6 +92,7 @@ def step_decision(
         {} if closing else _receipts(context, order, prepared),
         decision.liars_removed,
         codec_learns=len(pass_checksums) == 1 or record.local_steps is None,
+        load_signs=_load_signs(context, prepared),
         manifests=manifests_to_name(context),
         convicted=decision.convicted,
         pardons=decision.pardons,
@@ -232,7 +241,16 @@ def commit_record(
         work_seconds=max(0.0, counted_at - context.times.decided_at),
         profiles=profiles,
         max_attention_logit=max_attention_logit(context, prepared),
+        metrics=_metrics(context, prepared),
     )
+
+
+def _metrics(context: StepContext, prepared: Mapping[str, ReadyToCommit]) -> Metrics:
+    stages: dict[int, NamedSums] = {}
+    for member in context.view.members:
+        if member.peer_id in prepared and (sums := prepared[member.peer_id].named_sums):
+            stages[member.stage] = stages.get(member.stage, NO_SUMS) + sums
+    return step_metrics(stages.values()) if stages else ()
 
 
 def max_attention_logit(context: StepContext, prepared: Mapping[str, ReadyToCommit]) -> float | None:
@@ -381,4 +399,5 @@ def is_record(context: StepContext, decision: Decision, record: CommitRecord) ->
         and are_counts((*record.throughput.values(), record.tokens, record.seconds, record.work_seconds))
         and are_counts((record.dropped_tokens, record.max_attention_logit or 0.0))
         and all(map(is_profile, record.profiles.values()))
+        and are_metrics(record.metrics, decision.load_signs, context.setup.model.balanced_layers)
     )

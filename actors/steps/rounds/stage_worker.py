@@ -39,6 +39,7 @@ from actors.steps.shared.shard_jobs import (
 )
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.timers import Backoff
+from sharding.plan.named_sums import NO_SUMS
 from sharding.plan.pairs import NO_TALLY
 
 Key = tuple[Purpose, int]
@@ -88,6 +89,8 @@ class StageWorker(Part):
         """With local steps: a checksum of the counted microbatches and their plans; see `ReadyToCommit`."""
         self.tally = NO_TALLY
         """The sums of a preference-tuning run over the counted microbatches."""
+        self.named_sums = NO_SUMS
+        """The auxiliary losses, reported values and experts' loads of the counted microbatches."""
         self.attention_logit = 0.0
         """The largest attention logit that the shards have measured in this step or round; 0 if none."""
         self._told_speed = 0.0
@@ -156,6 +159,7 @@ class StageWorker(Part):
             work.cleared()
         self.passes = 0
         self.tally = NO_TALLY
+        self.named_sums = NO_SUMS
         self.attention_logit = 0.0
 
     def _forget(self, key: Key) -> None:
@@ -270,6 +274,8 @@ class StageWorker(Part):
         )
         if is_newly_counted and event.tally.pairs:
             self.tally += event.tally
+        if is_newly_counted:
+            self.named_sums += event.named_sums
         if entry is not None and entry.job == job.number:
             if job.kind in COUNTED and job.counts:
                 self._passed[index] = entry.message.route.credited

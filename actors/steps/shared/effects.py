@@ -13,6 +13,7 @@ from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
 from actors.steps.shared.shard_jobs import Job, Payload, Tensors, TokensOf
 from checkpoint.format.holdings import Holding
+from sharding.plan.named_sums import LoadSigns
 from sharding.plan.steering import Change
 
 EVERYONE = "*"
@@ -341,6 +342,8 @@ class ApplyUpdate:
     length: int = 1
     """Steps of the round that begins with `step`."""
     codec_learns: bool = True
+    """See `Decision`."""
+    load_signs: LoadSigns = ()
     """See `Decision`."""
 
 

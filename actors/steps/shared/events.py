@@ -8,6 +8,7 @@ from typing import Any
 
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
 from actors.steps.shared.shard_jobs import ChunkSource, Job, NotFinite, Tensors, TokensOf
+from sharding.plan.named_sums import NO_SUMS, NamedSums
 from sharding.plan.pairs import NO_TALLY, PairTally
 
 
@@ -117,6 +118,8 @@ class Computed:
     """Where a value was not finite, if any. Tensors and loss must not be used then."""
     attention_logit: float = 0.0
     """The largest attention logit of the job's pass; 0 if it was not measured."""
+    named_sums: NamedSums = NO_SUMS
+    """Those of the microbatch, after its backward pass."""
 
 
 @dataclass(frozen=True)

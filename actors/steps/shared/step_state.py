@@ -33,6 +33,7 @@ from actors.steps.shared.shard_jobs import Payload, Purpose
 from actors.steps.shared.spikes import LossHistory
 from actors.steps.shared.timers import AdaptiveTimeouts
 from checkpoint.format.best_step import BestStep
+from sharding.plan.named_sums import LoadSigns
 
 # Arithmetic on large chunks that runs beside the control thread, and who waits for its results.
 
@@ -99,6 +100,8 @@ class PendingUpdate:
     """See `Decision`."""
     codes: tuple[Chunk, ...] = ()
     """See `CompletedAverage`."""
+    load_signs: LoadSigns = ()
+    """See `Decision`."""
 
 
 @dataclass

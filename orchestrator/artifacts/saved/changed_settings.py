@@ -49,6 +49,7 @@ EQUAL = (
     ("model", "head_dim"),
     ("model", "lora_rank"),
     ("model", "lora_targets"),
+    ("model", "train_routers"),
     ("train", "seq_len"),
     ("model", "vocab_size"),
 )
@@ -60,6 +61,7 @@ OTHER_VALUE = "the model computes with another value than it was trained with"
 POSITIONS = "the model sees positions otherwise than it was trained with, so the loss may rise until it has adapted"
 LONGER_ROWS = "the longer rows are made of the text that this epoch has not read yet"
 OTHER_ROWS = " Other data allow any length, and the same plain text with the same split allows a greater one."
+OTHER_LOSS = "the model is trained and validated with it from now on, so losses are not comparable"
 NEW_STATE = "the optimizer begins without its averages"
 MEANINGS = {
     ("model", "block_hash"): "the source of model.block has changed, and its parameters go on with the new one",
@@ -84,6 +86,10 @@ MEANINGS = {
     ("model", "dtype"): "the parameters are converted",
     ("model", "mask_documents"): "tokens see other contexts than before, so losses are not comparable",
     ("train", "z_loss"): "the gradient has this weight of the z-loss from now on",
+    ("train", "loss"): OTHER_LOSS,
+    ("train", "loss_options"): OTHER_LOSS,
+    ("train", "loss_hash"): "the source of train.loss has changed, and the run goes on with the new one",
+    ("model", "expert_balance"): "the experts are balanced with it from now on",
     ("optimizer", "name"): NEW_STATE,
     ("optimizer", "description"): "",
     ("optimizer", "lr"): SCHEDULE,
@@ -394,7 +400,9 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
         return "with `transform` above 6x, a model depends on its boundaries, so the loss may rise until it has adapted"
     if section == "codec" and key in _WIRE and (key == "name" or before["codec"].get("name") == now["codec"]["name"]):
         return "what passes between the stages is compressed otherwise from now on, so the loss may change"
-    if key in ("source_hash", "outer_hash") and not (before[section][key] and now[section][key]):  # one is built in
+    if key in ("source_hash", "outer_hash", "loss_hash") and not (
+        before[section][key] and now[section][key]
+    ):  # one is built in
         return ""
     if key == "description":  # it follows from the other settings
         return ""

@@ -27,7 +27,7 @@ _OF_THE_CHARTER = tuple(f"checkpoint.{name}" for name in ("trustees", "owner", "
 _NOT_COVERED = ("checkpoint.first_timeline", "mesh.idle_limit_s", *_OF_THE_CHARTER)
 _KEPT_BY_A_CONTINUATION = (
     *(_CORPUS, _SAMPLES, "optimizer.", "averaging.", "codec."),
-    *(f"train.{name}" for name in ("seq_len", "seed", "objective", "z_loss", "dpo_beta")),
+    *(f"train.{name}" for name in ("seq_len", "seed", "objective", "z_loss", "dpo_beta", "loss", "loss_options")),
 )
 _OF_ITS_LENGTH = ("optimizer.schedule_start", "optimizer.decay_start", "codec.calibration_steps")
 _SHOWN = {

@@ -134,6 +134,7 @@ def _commit_record(step: ReferenceStep) -> CommitRecord:
         set_losses=step.set_losses,
         dropped_tokens=step.dropped_tokens,
         max_attention_logit=step.max_attention_logit,
+        metrics=step.metrics,
         tally=step.tally,
         validation_tally=step.validation_tally,
     )

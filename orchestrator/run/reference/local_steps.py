@@ -7,6 +7,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import fmean
@@ -22,7 +23,7 @@ from actors.steps.consensus.commit_record import RoundTrace, Timing
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.reference.flowing import Part, Pass, Seat, clipped_average, in_order, passes_of
 from orchestrator.run.reference.routes import RoundRoutes, Route
-from orchestrator.run.reference.training import ReferenceStep, ReplayedStep, Sample, Steered, train_steps
+from orchestrator.run.reference.training import ReferenceStep, ReplayedStep, Sample, Steered, collecting, train_steps
 from sharding.codecs.base import Arrays, Known
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.coefficients.prediction import Prediction
@@ -40,6 +41,7 @@ from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.optimizer_state import WholeState
 from sharding.optimizers.outer import build_outer_optimizer, second_moment_from
 from sharding.plan.codec_steps import Coding
+from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
 from sharding.plan.optimizer_traits import traits
 from sharding.plan.pairs import PassId
 from sharding.plan.partition import partition
@@ -100,7 +102,7 @@ class _Replica:
         norm = float(get_total_norm(gradients)) * scale
         factor = scale * stage_clip_factor(norm, self._config.max_grad_norm, stages)
         for name, one in self._masters.by_name.items():
-            one.grad = torch.zeros_like(one) if one.grad is None else one.grad * factor  # a frozen router has none
+            one.grad = torch.zeros_like(one) if one.grad is None else one.grad * factor  # a buffer has none
             if "exp_avg_sq" in state_kinds(self._config, name, one.shape):
                 state = self._updates.state[one]
                 if not state:
@@ -138,6 +140,7 @@ class _ReplicatedStage:
     ) -> None:
         self._reproducible = reproducible
         self._stage = stage
+        self.balance = stage.balance
         self._optimizer = optimizer
         trained = {name: one.detach() for name, one in stage.named_parameters() if one.requires_grad}
         self.shapes = {name: tuple(one.shape) for name, one in trained.items()}
@@ -268,6 +271,17 @@ class ReplicatedModel:
         self._attention_logit = largest if self._step in self._round.steps[:-1] else 0.0
         return largest
 
+    def move_biases(self, signs: LoadSigns, steps: int) -> None:
+        """Balance the experts after a round."""
+        weights = self.trained_weights()
+        for stage in self._stages:
+            if stage.balance is None:
+                continue
+            for name, values in stage.balance.moved_biases(signs, steps, weights.__getitem__):
+                weights[name].copy_(values)
+            for replica in stage.replicas.values():
+                replica.load(stage.start)
+
     def _end_calibrating_step(self) -> None:
         for stage in self._stages:
             for replica in stage.replicas.values():
@@ -304,7 +318,8 @@ class ReplicatedModel:
             began = time.perf_counter()
             for stage in self._stages:
                 stage.replicas = {name: kept for name, kept in stage.replicas.items() if name not in trace.cold}
-            losses, counted = self._replay_passes(trace, sample_of)
+            sums: list[NamedSums] = []
+            losses, counted = self._replay_passes(trace, sample_of, sums.append)
             self._end_flowing_round(trace, counted)
             credited = sum(counted[seat] for seat in _final_senders(trace))
             dropped = 1 - credited / trace.timing_table().size
@@ -312,12 +327,16 @@ class ReplicatedModel:
             # As in the run's record, a step of which nothing has arrived has the mean loss of its round.
             of_round = [loss for step in losses for loss in step]
             self._replayed = [ReplayedStep(fmean(step or of_round), dropped, seconds) for step in losses]
+            self._replayed[0] = replace(self._replayed[0], sums=sum(sums, NO_SUMS))
         return self._replayed[self._step - self._round.first]
 
     def _replay_passes(
-        self, trace: RoundTrace, sample_of: Callable[[int, int], Sample]
+        self, trace: RoundTrace, sample_of: Callable[[int, int], Sample], take: Callable[[NamedSums], object]
     ) -> tuple[list[list[float]], Counter[Seat]]:
-        """Return the losses of each step, and how many microbatches each replica has learned from."""
+        """Return the losses of each step, and how many microbatches each replica has learned from.
+
+        `take` gets the named sums of those microbatches.
+        """
         size = len(self._routes)
         timings = trace.timing_table().T.reshape(-1, size, len(self._stages)).tolist()
         seats = sorted({seat for routes in self._round.routes for route in routes for seat in enumerate(route)})
@@ -344,7 +363,9 @@ class ReplicatedModel:
                     sample = sample_of(step, index)
                     collects = [learns and seat in senders for seat in enumerate(routes[index])]
                     flights[index] = _Flight(PassId(step, index), sample, [sample.inputs], collects)
-                self._replay_pass(pass_, flights[index])
+                counts = take if pass_.seat in senders else lambda sums: None
+                with collecting(flights[index].sample, size, counts) if pass_.is_backward else nullcontext():
+                    self._replay_pass(pass_, flights[index])
                 fresh[pass_.seat] += pass_.is_backward
                 if not chains[index]:
                     losses[-1].append(flights.pop(index).loss)

@@ -26,9 +26,11 @@ from sharding.codecs.preparation import codec_steps
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.model.attention_probe import AttentionProbe
+from sharding.model.custom_loss import CustomLoss
 from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
+from sharding.model.named_sums import PassSums
 from sharding.model.preference import PreferenceLoss, leads
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer
@@ -38,6 +40,7 @@ from sharding.optimizers.modes import evaluation_mode, has_modes
 from sharding.packed_rows import is_distilled, is_symmetric
 from sharding.parallel.layers import without_adapters
 from sharding.plan.codec_steps import CodecSteps, Coding
+from sharding.plan.named_sums import NO_SUMS, LoadSigns, Metrics, NamedSums, load_signs, step_metrics
 from sharding.plan.optimizer_traits import traits
 from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
 from sharding.plan.partition import partition
@@ -63,6 +66,7 @@ class ReferenceStep:
     set_losses: tuple[float, ...] = ()
     dropped_tokens: int = 0
     max_attention_logit: float | None = None
+    metrics: Metrics = ()
 
 
 @dataclass(frozen=True)
@@ -83,6 +87,8 @@ class ReplayedStep:
     dropped_share: float
     seconds: float
     """Its equal part of the time that the round has taken."""
+    sums: NamedSums = NO_SUMS
+    """Those of the microbatches that the round has learned from."""
 
 
 @dataclass(frozen=True)
@@ -197,6 +203,14 @@ class Probing(Protocol):
         """Return the largest attention logit of the step that has ended, or of its round so far; 0 if none."""
 
 
+@runtime_checkable
+class Balancing(Protocol):
+    """A `Learner` that follows `model.expert_balance` in a mixture whose routers have a bias."""
+
+    def move_biases(self, signs: LoadSigns, steps: int) -> None:
+        """Move them after a step, or after a round of this many."""
+
+
 class WholeModel:
     """A `Learner` with one copy of the model, which gets the gradients of all microbatches; see `train_whole_model`."""
 
@@ -257,6 +271,16 @@ class WholeModel:
     def take_attention_logit(self) -> float:
         """Return the largest attention logit of the step; 0 if it was not measured."""
         return self._probe.take()
+
+    @torch.no_grad()
+    def move_biases(self, signs: LoadSigns, steps: int) -> None:
+        """Balance the experts after a step."""
+        if self._whole.balance is None:
+            return
+        masters = self._masters.by_name
+        for name, values in self._whole.balance.moved_biases(signs, steps, masters.__getitem__):
+            masters[name].copy_(values)
+        self._masters.publish()
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -321,6 +345,9 @@ def train_steps(
     last = steering.total_steps
     pairs = ReferencePairs(PairPlan(train, steps))
     best = (math.inf, first)
+    custom_loss = CustomLoss(train) if train.loss else None
+    this_round = range(first, first + 1)
+    round_sums: list[NamedSums] = []
 
     def sample_of(step: int, index: int, purpose: Purpose = Purpose.TRAIN) -> Sample:
         ids = samples.sample(step, index, purpose)
@@ -334,6 +361,8 @@ def train_steps(
             scale = loss_scale(train, purpose, ids[:, 1:], samples.counted(step, purpose, index))
             if is_distilled(ids[:, 1:]):
                 return _divergence(logits, labels) * scale
+            if custom_loss is not None:
+                return custom_loss.mean(logits, labels) * scale
             return mean_cross_entropy(logits, labels, train.z_loss) * scale
 
         return Sample(inputs, labels, loss_of)
@@ -344,7 +373,9 @@ def train_steps(
             sample = sample_of(step, index, purpose)
             coding = steps.coding(step, -1 if trains else index)
             trained = index if trains and not steps.scores(step) else None
-            yield sample.loss(learner.logits(sample.inputs, sample.labels, coding, trained))
+            with nullcontext() if trained is None else collecting(sample, count, round_sums.append):
+                loss = sample.loss(learner.logits(sample.inputs, sample.labels, coding, trained))
+            yield loss
 
     for step in range(first, last + 1):
         began = time.perf_counter()
@@ -355,6 +386,9 @@ def train_steps(
             samples = StepSamples(steered.opener.steered(tokens, until_now), train, steps)
         half = train.validation_microbatches
         begun = learner.begin_step(step)
+        if begun:
+            this_round = begun
+            round_sums.clear()
         validates = any(steps.validates(one, train.validate_every, closing=closing) for one in begun)
         count = 2 * steps.compared if steps.checks(step) else half * validates
         with torch.no_grad(), evaluating(learner) if count else nullcontext():
@@ -376,11 +410,15 @@ def train_steps(
             loss = replayed.loss
             lr = steering.learning_rate(step)
             dropped = round(count * replayed.dropped_share)
+            round_sums.append(replayed.sums)
         elif not closing:
             with torch.set_grad_enabled(not steps.scores(step)):
                 loss = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches)
             lr = None if steps.prepares(step) else steering.learning_rate(step)
             norm = learner.update(lr)
+        sums = sum(round_sums, NO_SUMS)
+        if sums.loads and lr is not None and step == this_round[-1] and isinstance(learner, Balancing):
+            learner.move_biases(load_signs(sums), len(this_round))
         logit = learner.take_attention_logit() if isinstance(learner, Probing) else 0.0
         seconds = time.perf_counter() - began if replayed is None else replayed.seconds
         on_step(
@@ -398,6 +436,7 @@ def train_steps(
                 set_losses,
                 dropped,
                 logit or None,
+                step_metrics([sums]),
             )
         )
         if closing:
@@ -407,6 +446,16 @@ def train_steps(
         if validates and train.patience:
             best = min(best, (validation_loss, step))
             last = begun.stop if step - best[1] >= train.patience * train.validate_every else last
+
+
+@contextmanager
+def collecting(sample: Sample, microbatches: int, take: Callable[[NamedSums], object]) -> Iterator[None]:
+    """Train on the auxiliary losses of a microbatch's forward pass, and give its named sums to `take`."""
+    labels = sample.labels.cpu().numpy()
+    sums = PassSums(labels, microbatches)
+    with nullcontext() if is_distilled(labels) else sums.collecting():
+        yield
+    take(sums.read())
 
 
 def _divergence(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:

@@ -27,10 +27,19 @@ def architecture_lines(model: ModelConfig) -> Iterator[str]:
     if found.has_router:
         is_fused = any(one.role is Role.EXPERTS for kind in found.kinds for one in kind.tensors)
         adapters = " The routed experts get no adapters." if model.lora_rank and is_fused else ""
-        yield f"The router of its experts is frozen, and there is no load-balancing loss.{adapters}"
+        yield _routers(model, has_bias=found.has_balancing_bias) + adapters
     if found.width != model.hidden_size:
         yield f"{found.width:,} values of each token travel between stages, for a hidden size of {model.hidden_size:,}."
     if found.id_layers > 1:
         yield f"Its first {found.id_layers} layers must be on the first stage, because they read the token ids."
     if not found.can_pack:
         yield "Its layers cannot keep several texts in one row apart, so conversations are not packed."
+
+
+def _routers(model: ModelConfig, *, has_bias: bool) -> str:
+    if not model.train_routers:
+        return "The routers of its experts are frozen."
+    if not model.balance_strength:
+        return "The routers of its experts learn, and nothing balances their load."
+    method = "a bias with the rate" if has_bias else "an auxiliary loss with the weight"
+    return f"The routers of its experts learn, and {method} {model.balance_strength:g} balances their load."

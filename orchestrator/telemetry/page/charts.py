@@ -141,6 +141,7 @@ def line_chart(
     *,
     zero: bool = False,
     marks: Sequence[Mark] = (),
+    unit: str = "step",
 ) -> Markup:
     """Series as lines on common axes, with marks at some steps; an empty chart says so. Values must be finite."""
     values = [y for s in series for _, y in s.points]
@@ -149,7 +150,14 @@ def line_chart(
     across, up = _scales(series, padded(min(values), max(values), zero=zero))
     curves = [_curve(s, across, up) for s in series]
     return _chart(
-        label, across, up, write, curves=curves, bands=_bands(series, across, write), marks=_marks(marks, across)
+        label,
+        across,
+        up,
+        write,
+        curves=curves,
+        bands=_bands(series, across, write, unit),
+        marks=_marks(marks, across),
+        unit=unit,
     )
 
 
@@ -192,12 +200,22 @@ def _chart(
     bands: Sequence[_Band] = (),
     marks: Sequence[tuple[float, str, str]] = (),
     bars: Sequence[_Bar] = (),
+    unit: str = "step",
 ) -> Markup:
     frame = {"WIDTH": WIDTH, "HEIGHT": HEIGHT, "LEFT": LEFT, "RIGHT": RIGHT, "TOP": TOP, "BOTTOM": BOTTOM}
     grid = [(up(value), trimmed(write(value))) for value in ticks(up.low, up.high)]
     steps = [(across(step), step) for step in whole_ticks(math.ceil(across.low), int(across.high))]
     return render(
-        "chart.html", label=label, grid=grid, steps=steps, curves=curves, bands=bands, marks=marks, bars=bars, **frame
+        "chart.html",
+        label=label,
+        grid=grid,
+        steps=steps,
+        curves=curves,
+        bands=bands,
+        marks=marks,
+        bars=bars,
+        unit=unit,
+        **frame,
     )
 
 
@@ -236,7 +254,7 @@ def _smooth(places: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
     return smooth
 
 
-def _bands(series: Sequence[Series], across: Scale, write: Callable[[float], str]) -> list[_Band]:
+def _bands(series: Sequence[Series], across: Scale, write: Callable[[float], str], unit: str) -> list[_Band]:
     lines: dict[int, list[str]] = {}
     for s in series:
         for x, y in s.points:
@@ -245,7 +263,7 @@ def _bands(series: Sequence[Series], across: Scale, write: Callable[[float], str
     steps = [x for i, x in enumerate(sorted(lines)) if i % every == 0 or len(lines[x]) > 1]
     middles = [LEFT, *(across((a + b) / 2) for a, b in itertools.pairwise(steps)), WIDTH - RIGHT]
     return [
-        _Band(left, max(right - left, 0.1), "\n".join([f"step {step}", *lines[step]]))
+        _Band(left, max(right - left, 0.1), "\n".join([f"{unit} {step}", *lines[step]]))
         for step, left, right in zip(steps, middles, middles[1:], strict=False)
     ]
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import batched, chain, pairwise
+from statistics import fmean
 from typing import Any
 
 from markupsafe import Markup
@@ -38,6 +39,7 @@ from orchestrator.telemetry.page.timeline import (
     timeline,
     tone,
 )
+from sharding.plan.named_sums import EXPERT_LOAD
 
 PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("control", "control-bytes"))
 PREFERENCES = {
@@ -127,14 +129,53 @@ def render_page(report: Mapping[str, Any], *, is_live: bool = False, panel: str 
     return str(page)
 
 
-def _curves(report: Mapping[str, Any]) -> list[tuple[_Section, _Section]]:
+def _curves(report: Mapping[str, Any]) -> list[tuple[_Section, ...]]:
     """Return the charts over steps, in pairs that stand side by side."""
     if not trains(report):
         return []
-    pairs = [(_loss(report), _throughput(report))]
+    sections = [_loss(report), _throughput(report)]
     if report["config"].get("train", {}).get("objective") == "dpo":
-        pairs.append((_preference(report, "margin"), _preference(report, "accuracy")))
-    return pairs
+        sections += [_preference(report, "margin"), _preference(report, "accuracy")]
+    return list(batched([*sections, *_metrics(report)], 2, strict=False))
+
+
+def _metrics(report: Mapping[str, Any]) -> list[_Section]:
+    """Return the charts of the experts' loads, and one for each auxiliary loss and reported value."""
+    points: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)
+    for step in report["steps"]:
+        for name, value in step.get("metrics", {}).items():
+            points[name].append((step["step"] + 1, value))
+    loads = {name.removeprefix(EXPERT_LOAD): points.pop(name) for name in list(points) if name.startswith(EXPERT_LOAD)}
+    sections = _expert_loads(loads, _every(report)) if loads else []
+    for name, own in points.items():
+        chart = line_chart([Series(name, "loss", own, every=_every(report))], f"{name} over steps", "{:.3g}".format)
+        sections.append(_Section(name, "", [], chart))
+    return sections
+
+
+def _expert_loads(layers: Mapping[str, Sequence[tuple[int, float]]], every: int) -> list[_Section]:
+    """Return the busiest expert's load over steps, and that of each layer in the newest step."""
+    steps: defaultdict[int, list[float]] = defaultdict(list)
+    for step, load in chain.from_iterable(layers.values()):
+        steps[step].append(load)
+    series = [
+        Series("worst layer", "loss", [(step, max(loads)) for step, loads in sorted(steps.items())], every=every),
+        Series(
+            "mean of the layers", "held", [(step, fmean(loads)) for step, loads in sorted(steps.items())], every=every
+        ),
+    ]
+    newest = Series(
+        "busiest expert", "loss", [(int(layer), loads[-1][1]) for layer, loads in layers.items()], dots=True
+    )
+    over_steps = line_chart(series, "Load of the busiest expert over steps", "{:.2f}".format)
+    over_layers = line_chart(
+        [newest], "Load of the busiest expert over layers", "{:.2f}".format, zero=True, unit="layer"
+    )
+    hint = "The tokens of a layer's busiest expert over the mean. 1 is an even load."
+    return [
+        _Section("Load of the experts", hint, [(one.name, one.css) for one in series], over_steps),
+        _Section("Load by layer", "The same for each layer, in the newest step.", [], over_layers),
+    ]
 
 
 def _banner(report: Mapping[str, Any]) -> _Banner | None:

@@ -253,6 +253,7 @@ def step_entry(record: CommitRecord, at: float) -> dict[str, Any]:
         **record.tally.figures(),
         "grad_norm": record.grad_norm,
         **({} if record.max_attention_logit is None else {"max_attention_logit": record.max_attention_logit}),
+        **({"metrics": dict(record.metrics)} if record.metrics else {}),
         "clip_factor": record.clip_factor,
         "lr": record.lr,
         "tokens": record.tokens,

@@ -24,6 +24,7 @@ GAUGES: dict[str, tuple[str, tuple[str, ...]]] = {
     "tessera_validation_loss": ("Newest held-out loss, nats per token", ()),
     "tessera_grad_norm": ("Global gradient norm before clipping", ()),
     "tessera_max_attention_logit": ("Largest attention logit of the newest step that has measured one", ()),
+    "tessera_metric": ("Auxiliary loss, reported value or load of experts in the newest step", ("metric",)),
     "tessera_step_seconds": ("Duration of the newest step", ()),
     "tessera_last_commit_timestamp_seconds": ("Unix time of the newest commit; before the first, of the start", ()),
     "tessera_tokens_per_second": ("Trained tokens over the duration of the newest step", ()),
@@ -91,6 +92,8 @@ class RayMetrics:
         self._set("tessera_validation_loss", record.validation_loss)
         self._set("tessera_grad_norm", record.grad_norm)
         self._set("tessera_max_attention_logit", record.max_attention_logit)
+        for name, value in record.metrics:
+            self._set("tessera_metric", value, metric=name)
         self._set("tessera_step_seconds", record.seconds)
         self._set("tessera_tokens_per_second", speed)
         self._set("tessera_padding_share", self._padding_share)

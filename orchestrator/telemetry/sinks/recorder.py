@@ -327,6 +327,7 @@ def record_from(line: Mapping[str, Any]) -> CommitRecord:
         values["round"] = tuple(values["round"])
     values |= {name: PairTally(**values[name]) for name in ("tally", "validation_tally") if name in values}
     values["set_losses"] = tuple(values.get("set_losses", ()))
+    values["metrics"] = tuple(map(tuple, values.get("metrics", ())))
     return CommitRecord(**values)
 
 

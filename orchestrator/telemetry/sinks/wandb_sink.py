@@ -390,6 +390,8 @@ def values(record: CommitRecord) -> dict[str, Any]:
     found |= {f"validation_{name}": value for name, value in set_figures(record.set_losses).items()}
     found |= {f"validation_{name}": value for name, value in record.validation_tally.figures().items()}
     found |= {f"boundary_bytes/{boundary}": sent for boundary, sent in record.boundary_bytes.items()}
+    # A user's metric does not replace one of these.
+    found |= {f"metrics/{name}" if name in (*found, "step") else name: value for name, value in record.metrics}
     return {k: v for k, v in found.items() if v is not None and math.isfinite(v)} | {"step": record.step}
 
 

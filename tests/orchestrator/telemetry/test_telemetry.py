@@ -273,12 +273,13 @@ def test_ray_metrics_have_tags(monkeypatch: pytest.MonkeyPatch) -> None:
     sink.status(replace(runs.status(members, 0, 3), votes=votes))
     profile = StepProfile(seconds=4.0, forward=1.0, peers=2.0, flops=8e9, peak_flops=4e9, peak_memory=7)
     measured = {"profiles": {"ada": profile, "Zoë_Müller": profile}, "dropped_tokens": 5, "max_attention_logit": 12.5}
-    records = [replace(record, **measured) for record in runs.commits(3, members)]
+    records = [replace(record, **measured, metrics=(("size", 0.5),)) for record in runs.commits(3, members)]
     for record in [*records, runs.closing(3)]:
         sink.commit(record)
     assert {name for name, _ in values} == set(ray_metrics.GAUGES) | set(ray_metrics.COUNTERS)
     assert all(tags.isascii() for _, tags in values), "Ray raises for any other letter"
     assert values["tessera_max_attention_logit", ""] == 12.5
+    assert values["tessera_metric", "metric=size"] == 0.5
     assert values["tessera_dropped_tokens_total", ""] == 15
     assert values["tessera_tokens_total", ""] == sum(r.tokens for r in records)
     assert values["tessera_boundary_bytes_total", "boundary=0"] == sum(r.boundary_bytes[0] for r in records) + 900

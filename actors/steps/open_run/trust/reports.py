@@ -7,7 +7,7 @@ what its counted work suggests, and is otherwise replaced by that estimate.
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean, median_low
@@ -21,6 +21,7 @@ from actors.steps.rounds.commit_proposal import MAX_COUNT
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.founders import founders_among
 from actors.steps.shared.step_state import StepContext
+from sharding.plan.named_sums import NamedSums, WeightedSum
 
 OTHER_STAGE = 4.0
 """Where only founders of other stages are witnesses, a figure may differ from theirs by this factor."""
@@ -75,6 +76,7 @@ def bounded_reports(
         traffic = replicas.traffic(stage, work, vectors)
         profiles = replicas.profiles(work, speeds)
         logit = replicas.highest_logit()
+        named_sums = replicas.named_sums(work)
         for peer in replicas.contributors:
             bounded[peer] = replace(
                 reports[peer],
@@ -82,6 +84,7 @@ def bounded_reports(
                 traffic=traffic[peer],
                 profile=profiles[peer],
                 attention_logit=min(_logit(reports[peer]), logit),
+                named_sums=named_sums[peer],
             )
     return bounded
 
@@ -222,6 +225,20 @@ class _Replicas:
         profile = replace(profile, seconds=seconds, arriving=arriving, timeline=timeline)
         return replace(profile, **times)  # type: ignore[arg-type]
 
+    def named_sums(self, work: Mapping[str, float]) -> dict[str, NamedSums]:
+        """Return each contributor's sums with the medians of its stage's metrics. Too few replicas give none."""
+        sums = [self.reports[peer].named_sums for peer in self.group if work[peer]]
+        losses = _medians([one.losses for one in sums])
+        values = _medians([one.values for one in sums])
+        return {
+            peer: NamedSums(
+                {name: WeightedSum(mean * work[peer], work[peer]) for name, mean in losses.items()},
+                {name: WeightedSum(mean * work[peer], work[peer]) for name, mean in values.items()},
+                self.reports[peer].named_sums.loads,
+            )
+            for peer in self.contributors
+        }
+
     def highest_logit(self) -> float:
         """Return up to where the contributors' attention logits count: their median, which no minority moves far."""
         logits = [logit for peer in self.contributors if (logit := _logit(self.reports[peer]))]
@@ -229,6 +246,16 @@ class _Replicas:
             return median_low(logits or [0.0])
         of_founders = max((_logit(self.reports[peer]) for peer in self.founders), default=0.0)
         return logits[0] if logits[0] <= OTHER_STAGE * of_founders else 0.0
+
+
+def _medians(replicas: Sequence[Mapping[str, WeightedSum]]) -> dict[str, float]:
+    """Return the median of each metric that most of these replicas have."""
+    means = defaultdict(list)
+    for name, mean in ((name, one.mean) for sums in replicas for name, one in sums.items()):
+        if math.isfinite(mean):
+            means[name].append(mean)
+    enough = max(FEWEST_PEERS, len(replicas) // 2 + 1)
+    return {name: median_low(found) for name, found in means.items() if len(found) >= enough}
 
 
 def _logit(report: ReadyToCommit) -> float:

@@ -1,0 +1,133 @@
+"""Balances the load of a mixture's experts, in the way of its family.
+
+The *load* of an expert is the number of tokens that choose it. Padding does not count.
+
+- **Auxiliary loss** (Switch Transformer, arXiv 2101.03961). For each layer and microbatch it is E * sum_e f_e * P_e.
+  f_e is the share of the microbatch's tokens that choose expert e, and P_e their mean of the softmax of the router's
+  logits. With K experts for each token, an even load gives K, as in transformers. The mean over the layers with
+  experts, times `model.expert_balance`, is trained on. Unlike transformers, no layer's load makes up for another's.
+- **Bias** (DeepSeek-V3, arXiv 2412.19437), in the families whose routers have one. After each step,
+  bias_e += `model.expert_balance` * sign(mean load - load_e), by the loads of the whole step. The step's decision has
+  these signs, so all replicas move it alike.
+
+Legend: N tokens, E experts, K experts of each token, L the stage's layers with experts.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from sharding.architecture import EXACT_TERMS
+from sharding.config import ModelConfig
+from sharding.generic.library import UnfitModelError
+from sharding.model.named_sums import PassSums, collecting_sums
+from sharding.plan.named_sums import BALANCE_LOSS, LoadSigns, signs_of
+from sharding.pretrained.weights import held_value
+
+ROUTER_CLASS = re.compile(r"(Router|TopKGating|Mo[eE]Gate)$")
+GIVES_PROBABILITIES = ("Gemma4TextRouter",)
+"""The routers that return the softmax in the place of their logits."""
+
+
+def routers(layer: nn.Module) -> Iterator[str]:
+    """Yield the paths of the modules that choose a layer's experts, each before those inside of it."""
+    for name, module in layer.named_modules():
+        parent, _, own = name.rpartition(".")
+        is_beside_experts = hasattr(layer.get_submodule(parent), "experts")
+        if ROUTER_CLASS.search(type(module).__name__) or (is_beside_experts and own.startswith(("gate", "router"))):
+            yield name
+
+
+class ExpertBalance:
+    """Watches the routers of a stage's layers in training passes.
+
+    Args:
+        model: a mixture whose routers are trained.
+        layers: the stage's, by their numbers.
+    """
+
+    def __init__(self, model: ModelConfig, layers: Mapping[str, nn.Module]) -> None:
+        assert model.generic is not None
+        self._architecture = model.generic
+        self._strength = model.balance_strength
+        self._layers = [int(number) for number in layers if int(number) in model.generic.routed_layers]
+        self._routed: dict[int, tuple[nn.Module, Any]] = {}
+        """Layer -> its router, and what that has returned in the pass under way."""
+        for number in self._layers:
+            layer = layers[str(number)]
+            layer.get_submodule(next(routers(layer))).register_forward_hook(partial(self._note, number))
+
+    def _note(self, layer: int, router: nn.Module, _: Any, returned: Any) -> None:
+        """It computes nothing: a block that is computed again has to save the same tensors, and nothing collects."""
+        if collecting_sums() is not None:
+            self._routed[layer] = router, returned
+
+    def add_to(self, sums: PassSums) -> None:
+        """Add the loads and the auxiliary loss of the forward pass that has just ended. A collective call."""
+        routed = self._routed
+        self._routed = {}
+        if not routed:
+            return
+        choices = {layer: _choice(*pair) for layer, pair in routed.items()}
+        first_NE, _ = next(iter(choices.values()))
+        real = sums.real_tokens()
+        is_real_N1 = torch.ones(len(first_NE), 1, dtype=torch.int64, device=first_NE.device)
+        if real is not None:
+            is_real_N1 = torch.from_numpy(real)[:, None].to(is_real_N1, non_blocking=True)
+        loads = []
+        for layer, (scores_NE, chosen_NK) in choices.items():
+            # Unlike `bincount`, this does not wait for the device.
+            ones = is_real_N1.expand_as(chosen_NK).flatten()
+            loads.append(ones.new_zeros(scores_NE.shape[1]).scatter_add_(0, chosen_NK.flatten(), ones))
+            sums.add_load(layer, loads[-1])
+        if self._architecture.has_balancing_bias or not self._strength:
+            return
+        # f is that of the whole microbatch, so that the loss does not depend on how ranks divide its rows.
+        counts = torch.cat([*loads, is_real_N1.sum(0)])
+        sums.sum_over_ranks(counts)
+        *all_loads, tokens = torch.split(counts.float(), [*map(len, loads), 1])
+        terms = []
+        for (layer, (scores_NE, _)), load_E in zip(choices.items(), all_loads, strict=True):
+            is_softmax = type(routed[layer][0]).__name__ in GIVES_PROBABILITIES
+            p_NE = scores_NE.float() if is_softmax else scores_NE.softmax(1, dtype=torch.float32)
+            own_E = (p_NE if real is None else p_NE * is_real_N1).sum(0)
+            terms.append(len(load_E) * (load_E * own_E).sum())
+        weight = self._strength / len(self._architecture.routed_layers) / sums.share
+        sums.add_loss(BALANCE_LOSS, weight * torch.stack(terms).sum() / tokens.clamp(min=1).square())
+
+    def moved_biases(self, signs: LoadSigns, steps: int, read: Callable[[str], Tensor]) -> Iterator[tuple[str, Tensor]]:
+        """Yield the name and the new fp32 value of each bias of the stage, after a commit of this many steps.
+
+        `read` returns the whole master weights of a parameter. The result has the same bits on every machine.
+        """
+        if not self._strength:
+            return
+        # A round of local steps has one sign. Moving as far as all its steps could would overshoot.
+        distance = self._strength * math.sqrt(steps)
+        for layer, packed in signs:
+            bias = self._architecture.kind(layer).balancing_bias if layer in self._layers else None
+            if bias is None:
+                continue
+            name = f"layers.{layer}.{bias.name()}"
+            high_E, middle_E, low_E = read(name).detach().cpu().view(EXACT_TERMS, -1)
+            moved_E = high_E + middle_E + low_E - torch.from_numpy(signs_of(packed, len(high_E))) * distance
+            yield name, held_value(moved_E, bias.place(layer, 0))
+
+
+def _choice(router: Any, returned: Any) -> tuple[Tensor, Tensor]:
+    """Return a router's logits [N, E], and the experts that it has chosen [N, K]. Raises UnfitModelError."""
+    tensors = [one for one in (returned if isinstance(returned, tuple) else (returned,)) if isinstance(one, Tensor)]
+    scores = [one.flatten(0, -2) for one in tensors if one.is_floating_point() and one.ndim > 1]
+    chosen = [one.flatten(0, -2) for one in tensors if not one.is_floating_point() and one.ndim > 1]
+    if scores and chosen:
+        return scores[0], chosen[0].long()
+    if not scores or not hasattr(router, "top_k"):
+        raise UnfitModelError(f"its router {type(router).__name__} does not show which experts it chooses")
+    return scores[-1], scores[-1].detach().topk(router.top_k).indices  # as Llama 4's does

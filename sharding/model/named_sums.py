@@ -1,0 +1,197 @@
+"""Collects the named sums of a training pass: auxiliary losses, reported values, and the loads of experts.
+
+Layers add to the `PassSums` that is collecting, so none of them has to return more than its output. Outside of a
+training pass nothing collects, and the calls do nothing. That also holds when activation checkpointing computes a block
+again, which therefore adds nothing twice.
+
+Legend: B batch, T tokens, N all B x T tokens, E experts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from sharding.plan.named_sums import EXPERT_LOAD, MAX_NAMES, NAME, NO_SUMS, NamedSums, WeightedSum, packed_load
+
+_collecting: ContextVar[PassSums | None] = ContextVar("named_sums", default=None)
+
+
+def add_loss(name: str, loss: Tensor) -> None:
+    """Add an auxiliary loss to what the model is trained on. Call it in a block's `forward`.
+
+    `loss` is a scalar that has its weight already. Make it a mean over the rows of the block's input, because data
+    parallel ranks divide those. `Step.metrics[name]` is its sum over the layers, and `Step.loss` does not include it.
+    Raises ValueError for a wrong name or shape.
+    """
+    if not isinstance(loss, Tensor):
+        raise ValueError(f"The auxiliary loss {name!r} must be a tensor, but is a {type(loss).__name__}.")
+    _check(name, loss)
+    if (sums := _collecting.get()) is not None:
+        sums.add_loss(name, loss)
+
+
+def report(name: str, value: Tensor | float) -> None:
+    """Report a scalar. Call it in a block's `forward`, or in a custom loss.
+
+    `Step.metrics[name]` is its mean over the layers and over the step's microbatches. Raises ValueError for a wrong
+    name or shape.
+    """
+    scalar = torch.as_tensor(value)
+    _check(name, scalar)
+    if (sums := _collecting.get()) is not None:
+        sums.report(name, scalar)
+
+
+def _check(name: str, scalar: Tensor) -> None:
+    if not isinstance(name, str) or not NAME.fullmatch(name) or name.startswith(EXPERT_LOAD):
+        raise ValueError(
+            f"The name of a metric begins with a letter, has up to 64 letters, digits and `_./-`, and is not one of "
+            f"Tessera's, unlike {name!r}."
+        )
+    if scalar.numel() != 1:
+        raise ValueError(f"The metric {name!r} must be one number, but has the shape {list(scalar.shape)}.")
+
+
+def collecting_sums() -> PassSums | None:
+    """Return the sums of the training pass that is being computed; None outside of one."""
+    return _collecting.get()
+
+
+class PassSums:
+    """The named sums of one rank's rows of a training microbatch.
+
+    Args:
+        labels_BT: those of these rows.
+        microbatches: the number of microbatches in the step, whose mean is trained on.
+        share: the part of the microbatch's rows that these are.
+        sum_over_ranks: replaces a tensor by its sum over the ranks that have the microbatch's rows.
+    """
+
+    def __init__(
+        self,
+        labels_BT: npt.NDArray[Any] | None,
+        microbatches: int,
+        share: float = 1.0,
+        sum_over_ranks: Callable[[Tensor], object] = lambda tensor: None,
+    ) -> None:
+        self._labels_BT = labels_BT
+        self._microbatches = microbatches
+        self.share = share
+        self.sum_over_ranks = sum_over_ranks
+        self._tokens_of_loss = 0
+        """While a custom loss is computed, the number of tokens that it has got."""
+        self._clear()
+
+    def _clear(self) -> None:
+        self._unattached: list[Tensor] = []
+        self._losses: dict[str, list[Tensor]] = {}
+        self._values: dict[str, list[tuple[Tensor, float]]] = {}
+        self._loads: dict[int, Tensor] = {}
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Collect the sums of a forward pass. They replace those of an earlier pass of the same microbatch."""
+        self._clear()
+        with _collecting.set(self):
+            yield
+
+    @contextmanager
+    def inside_loss(self, tokens: int) -> Iterator[None]:
+        """Weigh reported values by the tokens that a custom loss gets meanwhile, as its chunks differ in size."""
+        self._tokens_of_loss = tokens
+        try:
+            yield
+        finally:
+            self._tokens_of_loss = 0
+
+    def real_tokens(self) -> npt.NDArray[np.bool_] | None:
+        """Return which of the N tokens are no padding, which follows a row's last counted label; None if all are."""
+        if self._labels_BT is None or (self._labels_BT[:, -1] >= 0).all():
+            return None
+        return np.logical_or.accumulate(self._labels_BT[:, ::-1] >= 0, axis=1)[:, ::-1].flatten()
+
+    def add_loss(self, name: str, loss: Tensor) -> None:
+        """See the function of this name."""
+        if self._tokens_of_loss:
+            raise ValueError(f"A custom loss cannot add the loss {name!r}: add it to the result, and `report` it.")
+        self._check_room(name, self._losses)
+        loss = loss.float().reshape(())
+        self._losses.setdefault(name, []).append(loss.detach())
+        if loss.requires_grad:
+            self._unattached.append(loss)
+
+    def report(self, name: str, value: Tensor) -> None:
+        """See the function of this name."""
+        self._check_room(name, self._values)
+        # A copy, since the value may be a view of a parameter that is changed or released before it is read.
+        scalar = value.detach().to(torch.float32, copy=True).reshape(())
+        self._values.setdefault(name, []).append((scalar, self._tokens_of_loss or self.share))
+
+    def _check_room(self, name: str, own: dict[str, Any]) -> None:
+        if name in own:
+            return
+        if name in self._losses or name in self._values:
+            raise ValueError(f"{name!r} is the name of both an auxiliary loss and a reported value. Rename one.")
+        if len(self._losses) + len(self._values) >= MAX_NAMES:
+            raise ValueError(f"A run has at most {MAX_NAMES} metrics of its own, and {name!r} is one more.")
+
+    def add_load(self, layer: int, tokens_E: Tensor) -> None:
+        """Note how many of this rank's tokens each expert of a layer has got."""
+        self._loads[layer] = tokens_E
+
+    def attached(self, y: Tensor) -> Tensor:
+        """Return a stage's output, with a backward pass that also differentiates the losses added so far.
+
+        So everybody who runs a backward pass from it trains on them: the engine, a check of its work, the reference.
+        """
+        losses = self._unattached
+        self._unattached = []
+        if not losses:
+            return y
+        weight = self.share / self._microbatches
+        same: Tensor = _WithLosses.apply(y, weight, *losses)  # type: ignore[no-untyped-call]
+        return same
+
+    def read(self) -> NamedSums:
+        """Return the sums. It waits for the device, unless there are none."""
+        if not (self._losses or self._values or self._loads):
+            return NO_SUMS
+        losses = {
+            name: WeightedSum(self.share * sum(_floats(terms)), self.share) for name, terms in self._losses.items()
+        }
+        values = {}
+        for name, reported in self._values.items():
+            scalars, weights = zip(*reported, strict=True)
+            values[name] = WeightedSum(float(np.dot(_floats(scalars), weights)), float(sum(weights)))
+        loads = {}
+        if self._loads:
+            ends = np.cumsum([len(load) for load in self._loads.values()])
+            pieces = np.split(torch.cat(list(self._loads.values())).cpu().numpy(), ends[:-1])
+            loads = dict(zip(self._loads, map(packed_load, pieces), strict=True))
+        return NamedSums(losses, values, loads)
+
+
+def _floats(scalars: list[Tensor] | tuple[Tensor, ...]) -> list[float]:
+    """Read scalars with one wait for their device."""
+    return torch.stack([scalar.to(scalars[0].device) for scalar in scalars]).tolist()
+
+
+class _WithLosses(torch.autograd.Function):
+    """Returns its first argument. Each loss gets a constant gradient, whatever that of the result is."""
+
+    @staticmethod
+    def forward(ctx: Any, y: Tensor, weight: float, *losses: Tensor) -> Tensor:
+        ctx.gradients = [torch.full_like(loss, weight) for loss in losses]
+        return y.detach()  # a view would keep its base on the GPU while `HostStash` has the values
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        return gradients[0], None, *ctx.gradients
