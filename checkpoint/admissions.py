@@ -4,28 +4,24 @@ A machine is admitted by its seat in the newest charter. A seat names the machin
 ticket under any name.
 
     trust/runs/<club>/applicant-<name>    a machine asks for a stage
-    trust/runs/<club>/approval-<name>     of version 0.6.0, where enough of these admitted it without a seat
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
-from collections import Counter
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 
 from pydantic import TypeAdapter
 
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
+from checkpoint.migrations.approvals import SignedApprovals
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import CHARTER, Charter, Seat, Spans, followed, logged_charters, machine_code
-from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 
 APPLICANT = "applicant-"
-APPROVAL = "approval-"
 
 
 def spans_of(layers: Iterable[int]) -> Spans:
@@ -36,47 +32,6 @@ def spans_of(layers: Iterable[int]) -> Spans:
 def admitted_entries(seats: Iterable[Seat]) -> list[str]:
     """Return `checkpoint.admitted` for the seats of a charter."""
     return [f"{machine_code(one.key)} {first} {stop}" for one in sorted(seats) for first, stop in one.spans]
-
-
-@dataclass(frozen=True)
-class Approval:
-    """One trustee's word that a machine is a friend's, and may have these layers."""
-
-    club: str
-    """The hash of the club's first charter."""
-    code: str
-    """The `machine_code`."""
-    name: str
-    """The name of the person, as the trustee knows her."""
-    person: str
-    """The group in which her machines have one share."""
-    spans: Spans
-    trustee: str = ""
-    signature: str = ""
-
-    @property
-    def layers(self) -> frozenset[int]:
-        """All of them."""
-        return Holding("", "", self.spans).layers
-
-    @property
-    def _text(self) -> bytes:
-        return b"tessera/approval/1\n" + json.dumps(asdict(replace(self, signature="")), sort_keys=True).encode()
-
-    def post(self, store: Store, training: str, trustee: PrivateKey) -> None:
-        """Sign it, and put it into the store. Raises StoreError."""
-        named = replace(self, trustee=str(trustee.public))
-        signed = replace(named, signature=trustee.sign(named._text).hex())
-        data = mailbox.document("approval", {"approval": _APPROVAL.dump_json(signed).hex()})
-        mailbox.post(store, mailbox.run_folder(training), [(APPROVAL, data)])
-
-    @staticmethod
-    def parse(data: bytes) -> Approval:
-        """Read one that its trustee has signed. Raises ValueError."""
-        found = _APPROVAL.validate_json(mailbox.binary(mailbox.open_document("approval", data), "approval"))
-        if not PublicKey.parse(found.trustee).has_signed(found._text, bytes.fromhex(found.signature)):
-            raise ValueError("its trustee has not signed it")
-        return found
 
 
 @dataclass(frozen=True)
@@ -105,7 +60,6 @@ class Applicant:
         return _APPLICANT.validate_json(mailbox.binary(mailbox.open_document("applicant", data), "applicant"))
 
 
-_APPROVAL = TypeAdapter(Approval)
 _APPLICANT = TypeAdapter(Applicant)
 
 
@@ -127,12 +81,11 @@ class Admissions:
 
     def __init__(self, rules: CheckpointConfig) -> None:
         self._rules = rules
-        self.approvals: list[Approval] = []
-        """The approvals of the present trustees."""
+        self.approvals = SignedApprovals(rules)
+        """They count only until the club has a log."""
         self._charter: Charter | None = None
         """The newest one that the log has made."""
         self._logged: list[str] = []
-        self._read: set[str] = set()
         self._layers: dict[str, frozenset[int]] = {}
         """Peer id -> the layers that the approvals so far give it."""
 
@@ -158,20 +111,11 @@ class Admissions:
         return True
 
     def read_approvals(self, store: Store) -> bool:
-        """Count only the approvals of version 0.6.0, and return whether there were new ones. Raises StoreError."""
-        rules = self._rules
-        found = []
-        for path in mailbox.listed(store, mailbox.run_folder(rules.training), APPROVAL, self._read):
-            data = mailbox.read(store, path)
-            self._read.add(path)
-            with contextlib.suppress(ValueError):  # any member may have put it there
-                approval = Approval.parse(data)
-                is_trustee = PublicKey.parse(approval.trustee) in map(PublicKey.parse, rules.trustees)
-                found += [approval] * (is_trustee and approval.club == rules.club)
-        if found:  # another thread may be asking, so both are replaced whole
-            self.approvals = [*self.approvals, *found]
+        """Count only `approvals`, and return whether there were new ones. Raises StoreError."""
+        has_new = self.approvals.read(store)
+        if has_new:
             self._layers = {}
-        return bool(found)
+        return has_new
 
     def layers(self, peer_id: str) -> frozenset[int]:
         """Return the layers to which a machine is admitted."""
@@ -189,11 +133,7 @@ class Admissions:
             if any(machine_code(one.key) == code for one in charter.removed):
                 return frozenset()
             return seated.union(*(one.layers for one in charter.seats if machine_code(one.key) == code))
-        owner = PublicKey.parse(rules.owner)
-        own = [one for one in self.approvals if one.code == code]
-        signed = {(key, layer) for one in own if (key := PublicKey.parse(one.trustee)) != owner for layer in one.layers}
-        needed = max(1, rules.trustees_needed - (owner in map(PublicKey.parse, rules.trustees)))
-        return seated | {layer for layer, count in Counter(layer for _, layer in signed).items() if count >= needed}
+        return seated | self.approvals.layers_of_code(code)
 
     def admits(self, peer_id: str, layers: Iterable[int]) -> bool:
         """Whether a machine may get the trained weights of these layers, or their keys."""

@@ -7,11 +7,12 @@ from dataclasses import replace
 from checkpoint.format.errors import DamagedError, NoCheckpointError, UnsupportedVersionError
 from checkpoint.format.hashing import digest
 from checkpoint.format.manifest import MAX_MANIFEST_BYTES, Manifest, parse_manifest
+from checkpoint.format.migrations import version_1
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.part_index import PartIndex, parse_index
 from checkpoint.format.receipts import FileRecord, PartReceipt
 from checkpoint.format.strict_json import MalformedError, VersionMismatchError
-from checkpoint.sealing.resealing import present_keys
+from checkpoint.resealing import present_keys
 from checkpoint.sealing.shares import KeySet, StoredKey
 from checkpoint.storage.store import Store
 
@@ -28,7 +29,7 @@ def load_manifest(store: Store, id: CheckpointId) -> Manifest:
     try:
         data = store.read(id.manifest, 0, MAX_MANIFEST_BYTES + 1)
     except FileNotFoundError:
-        if not id.letter and store.exists((old := replace(id, letter="h")).manifest):
+        if not id.letter and store.exists((old := replace(id, letter=version_1.FOLDER_LETTER)).manifest):
             return load_manifest(store, old)
         raise NoCheckpointError(f"checkpoint {id.folder} has no manifest: it was never completed.") from None
     try:

@@ -7,8 +7,7 @@
 
 memberlist sends its whole state each time.
 
-A digest also has an entry for each of up to 256 buckets of revocations, with a hash in place of the incarnation. A
-release without buckets takes them for unknown members and requests them, so it gets the revocations all the same.
+A digest also has an entry for each of up to 256 buckets of revocations, with a hash in place of the incarnation.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from functools import cached_property
 
 from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.hashing import DIGEST_BYTES, digest
+from checkpoint.format.migrations import version_1
 from checkpoint.format.names import MAX_COMMIT, MAX_STAGES, MAX_TIMELINE, CheckpointId
 from checkpoint.format.receipts import StageReceipt
 from checkpoint.format.seal import SEALED_VERSION, SealTerms
@@ -19,7 +20,7 @@ from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, Ve
 
 FORMAT = "tessera-checkpoint"
 VERSION = 2
-TIMELINE_FIELDS = {1: "history", 2: "timeline", SEALED_VERSION: "timeline"}
+TIMELINE_FIELDS = {version_1.VERSION: version_1.TIMELINE_FIELD, 2: "timeline", SEALED_VERSION: "timeline"}
 """Format versions that can be read -> their name of the timeline."""
 OPEN = "open"
 """Key of `data_position`: strangers have reported the loss, so it is no reason to refuse a checkpoint."""
@@ -56,8 +57,7 @@ class Manifest:
     layout: JsonObject = field(default_factory=dict)
     """The layout that wrote the checkpoint, for information: every layout can read it."""
     version: int = VERSION
-    """The version of its format. In version 1, `config` has old names, and `data_position` another kind of
-    fingerprint."""
+    """The version of its format. `migrations/` describes the earlier ones."""
     seal: SealTerms | None = None
     """The terms of the seal; only in version 3, whose tensors are encrypted."""
 
@@ -133,8 +133,9 @@ def parse_manifest(data: bytes) -> Manifest:
     if version not in TIMELINE_FIELDS:
         raise VersionMismatchError(version, SEALED_VERSION)
     timeline = fields.integer(TIMELINE_FIELDS[version], 0, MAX_TIMELINE)
+    letter = version_1.FOLDER_LETTER if version == version_1.VERSION else ""
     manifest = Manifest(
-        id=CheckpointId(timeline, fields.integer("commit", 0, MAX_COMMIT), "h" if version == 1 else ""),
+        id=CheckpointId(timeline, fields.integer("commit", 0, MAX_COMMIT), letter),
         run=fields.text("run", 256),
         created=fields.integer("created", 0, 1 << 40),
         stages=fields.items("stages", MAX_STAGES, StageReceipt.from_json),

@@ -13,6 +13,8 @@ import hashlib
 import re
 from dataclasses import dataclass, field
 
+from checkpoint.format.migrations import version_1
+
 MANIFEST = "manifest.json"
 DCP_METADATA = ".metadata"
 MAX_TIMELINE = 9999
@@ -20,7 +22,7 @@ MAX_COMMIT = 10**10 - 1
 MAX_STAGES = 10_000
 MAX_PARTS = 10_000
 MAX_FILES = 100_000
-_FOLDER = re.compile(r"([ht])([0-9]{4})-c([0-9]{10})")
+_FOLDER = re.compile(rf"([t{version_1.FOLDER_LETTER}])([0-9]{{4}})-c([0-9]{{10}})")
 WRITER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 NAME_CHARACTERS = r"\w\u0300-\u036f\u064b-\u065f\u0900-\u0eff"
 """The content of a character class: the letters and digits of all scripts, and the marks that some of them write vowels

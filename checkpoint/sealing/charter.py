@@ -4,9 +4,7 @@ The founders confirm the first charter. Each later one is the result of an entry
 the one before, and has the votes by which that one's trustees have ordered the entry. So whoever has a sealed
 checkpoint can follow its trustees to the present ones, without the rest of the log.
 
-    log/charter-<hash>                  a charter with its signatures
-    trust/runs/<club>/charter-<name>    of version 0.6.0, in which people signed charters themselves
-    trust/runs/<club>/consent-<name>    one such signature
+    log/charter-<hash>    a charter with its signatures
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property, lru_cache
 from itertools import pairwise
@@ -30,7 +28,6 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 
 CHARTER = "charter-"
-CONSENT = "consent-"
 LOGGED = f"{mailbox.LOG}/{CHARTER}"
 Admission = Literal["host", "trustees"]
 Spans = tuple[tuple[int, int], ...]
@@ -218,33 +215,6 @@ def logged_charters(store: Store) -> list[Charter]:
         with contextlib.suppress(ValueError):  # any member may have put it there
             found.append(_parsed(data))
     return found
-
-
-def stored_charters(store: Store, training: str) -> list[Charter]:
-    """Return all charters in a store, those of the log first. Raises StoreError."""
-    return [*(one for one in logged_charters(store) if one.training == training), *signed_charters(store, training)]
-
-
-def signed_charters(store: Store, training: str) -> list[Charter]:
-    """Return the charters and proposals of version 0.6.0, each with its valid signatures. Raises StoreError."""
-    folder = mailbox.run_folder(training)
-    found: dict[str, Charter] = {}
-    for data in mailbox.contents(store, folder, CHARTER):
-        with contextlib.suppress(ValueError):  # any member may have put it there
-            charter = _CHARTER.validate_json(mailbox.binary(mailbox.open_document("charter", data), "charter"))
-            found[charter.digest] = replace(charter, signatures=())
-    for digest, trustee, signature in _consents(store, folder) if found else ():
-        if digest in found and replace(found[digest], signatures=((trustee, signature),)).signers:
-            signatures = sorted({*found[digest].signatures, (trustee, signature)})
-            found[digest] = replace(found[digest], signatures=tuple(signatures))
-    return [found[digest] for digest in sorted(found)]
-
-
-def _consents(store: Store, folder: str) -> Iterator[tuple[str, str, str]]:
-    for data in mailbox.contents(store, folder, CONSENT):
-        with contextlib.suppress(ValueError):
-            consent = mailbox.open_document("consent", data)
-            yield consent.text("charter", 64), consent.text("trustee", 256), consent.text("signature", 128)
 
 
 def branches(known: Sequence[Charter], stored: Sequence[Charter]) -> list[tuple[Charter, ...]]:

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from checkpoint.admissions import Admissions, Approval
+from checkpoint.admissions import Admissions
 from checkpoint.config import CheckpointConfig
+from checkpoint.migrations.approvals import Approval
 from checkpoint.sealing.charter import machine_code
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store

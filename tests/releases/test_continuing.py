@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 
+from actors.migrations import vote_files
 from actors.migrations.levels import LAST_LEVEL
 from actors.participant.storage.vote_stamp import VoteStamp
 from checkpoint.sealing.keys import PublicKey
@@ -35,7 +36,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 def in_place(monkeypatch):
     """Unpacked votes would count as restored from a backup."""
     monkeypatch.setattr(VoteStamp, "is_in_place", lambda self, digest: True)
-    monkeypatch.setattr(VoteStamp, "looks_in_place", lambda self: True)
+    monkeypatch.setattr(vote_files, "looks_in_place", lambda vote: True)
 
 
 def specs_of(config):

@@ -22,6 +22,7 @@ from typing import Any
 
 import msgpack
 
+from actors.migrations import vote_files
 from actors.participant.storage.vote_stamp import VoteStamp
 from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.decision import NO_ROSTER, Decision, restored, thinned
@@ -32,9 +33,8 @@ from actors.transport.wire.fields import Budget, Converter, converter_for
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder
 
 # Versions of the files' content. They go up with every change of `AcceptorState` or `Decision`, but for `ADDED` fields
-# that only a run with settings that an older Tessera refuses has. Format 5 has decisions that were signed whole.
+# that only a run with settings that an older Tessera refuses has.
 FORMAT = 6
-WHOLE_FORMAT = 5
 
 MAX_CHAIN = 32
 """Changes in a row, after which a roster is written whole. More save writes; fewer save files."""
@@ -210,12 +210,13 @@ class AcceptorFile:
                 return None
             if (found := plain.get("format", 1)) > FORMAT:
                 raise AcceptorNewerError(f"a later release of Tessera has written {path}. Install that one again")
-            if found not in (FORMAT, WHOLE_FORMAT):
+            if found not in (FORMAT, vote_files.SIGNED_WHOLE_FORMAT):
                 raise AcceptorLostError(f"{path} has format {found}, and this Tessera reads format {FORMAT}")
             if (stamp := self._stamp) is not None and path == self._path:
-                self.is_copy = not (stamp.is_in_place(digest) if plain.get("stamped") else stamp.looks_in_place())
+                is_in_place = stamp.is_in_place(digest) if plain.get("stamped") else vote_files.looks_in_place(path)
+                self.is_copy = not is_in_place
             value = converter.unpack(plain.get("state"), Budget(sys.maxsize))
-            if found == WHOLE_FORMAT:
+            if found == vote_files.SIGNED_WHOLE_FORMAT:
                 return _with_decisions(value, lambda one: replace(one, signed_whole=True))
             return _with_decisions(value, lambda one: self._restored(one, rosters))
         except OSError as error:

@@ -13,9 +13,6 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-UNSTAMPED_S = 60.0
-"""A vote without a stamp is a copy if its ctime is this far from its mtime, as after `tar` or `cp -a`."""
-
 
 class VoteStamp:
     """The stamp of the vote file at `path`. It needs no sync of its own. All methods raise OSError."""
@@ -52,11 +49,6 @@ class VoteStamp:
             return self._final(digest).exists()
         self._finish(digest)
         return True
-
-    def looks_in_place(self) -> bool:
-        """Guess the same for a vote of a release that has written no stamps."""
-        found = self._path.stat()
-        return abs(found.st_ctime - found.st_mtime) < UNSTAMPED_S
 
     def delete(self, but: Path | None = None) -> None:
         """Delete the stamps."""

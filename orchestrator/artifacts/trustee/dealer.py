@@ -11,11 +11,7 @@ from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_first_keys, load_keys, load_manifest
-from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter, chain_rank
-from checkpoint.sealing.keys import PrivateKey, PublicKey
-from checkpoint.sealing.requests import Answers, KeyRequest
-from checkpoint.sealing.resealing import (
+from checkpoint.resealing import (
     Dealing,
     chains_from,
     has_trustees_of,
@@ -24,6 +20,10 @@ from checkpoint.sealing.resealing import (
     post_opened,
     stored_dealings,
 )
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.charter import Charter, chain_rank
+from checkpoint.sealing.keys import PrivateKey, PublicKey
+from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.rules import Refusal

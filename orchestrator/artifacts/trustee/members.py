@@ -8,7 +8,7 @@ from pathlib import Path
 
 from actors.participant.storage.state_dir import kept_stores
 from checkpoint.catalog import catalog, checkpoint_ids
-from checkpoint.sealing.resealing import charters_after
+from checkpoint.resealing import charters_after
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.key_folder import (
     KEY_FILE,

@@ -18,11 +18,11 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import SealTerms
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.load import load_first_keys, load_named_manifest
+from checkpoint.resealing import charters_after, present_keys
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import CHARTER
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
-from checkpoint.sealing.resealing import charters_after, present_keys
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.folder_watch import FolderWatch
 from checkpoint.storage.holding_marks import marked_holdings

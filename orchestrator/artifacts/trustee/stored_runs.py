@@ -25,9 +25,9 @@ from checkpoint.format.errors import DamagedError, NoCheckpointError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
+from checkpoint.resealing import charters_after
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PublicKey
-from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
 from checkpoint.storage.user_folders import checked_name
 from checkpoint.storage.written_paths import UnusableFolderError

@@ -18,8 +18,9 @@ from actors.steps.shared.stage_assignment import group_of
 from checkpoint.admissions import Admissions, spans_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holdings
+from checkpoint.migrations.charters import signed_charters
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Seat, chain_rank, followed, signed_charters
+from checkpoint.sealing.charter import Seat, chain_rank, followed
 from checkpoint.storage.holding_marks import from_marks, stored_marks
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE

@@ -17,7 +17,8 @@ from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Identity
 from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.catalog import checkpoint_ids
-from checkpoint.sealing.charter import Charter, followed, signed_charters
+from checkpoint.migrations.charters import signed_charters
+from checkpoint.sealing.charter import Charter, followed
 from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store

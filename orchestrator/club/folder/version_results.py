@@ -14,7 +14,8 @@ from checkpoint.format.errors import DamagedError, NoCheckpointError
 from checkpoint.format.manifest import CHANGES, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
-from checkpoint.sealing.charter import followed, signed_charters
+from checkpoint.migrations.charters import signed_charters
+from checkpoint.sealing.charter import followed
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.stored_state import StoredState

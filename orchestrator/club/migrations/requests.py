@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 from checkpoint.admissions import Admissions
 from checkpoint.config import CheckpointConfig
+from checkpoint.migrations.charters import signed_charters
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import machine_code, signed_charters
+from checkpoint.sealing.charter import machine_code
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.club.formats.charters import with_charter
@@ -40,7 +41,7 @@ def waiting_requests(store: Store, state: ClubState) -> Iterator[EarlierRequest]
     ]
     admissions = Admissions(with_charter(CheckpointConfig(), earlier))
     admissions.read_approvals(store)
-    for one in admissions.approvals:
+    for one in admissions.approvals.found:
         if not any(machine_code(seat.key) == one.code and one.layers <= seat.layers for seat in state.charter.seats):
             admit = log.Admit(one.code, one.name, one.person, one.spans)
             found.append(EarlierRequest(Intention((admit,)), one.code, {PublicKey.parse(one.trustee)}))

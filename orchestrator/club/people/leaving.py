@@ -11,8 +11,8 @@ from checkpoint.catalog import checkpoint_ids
 from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_keys, load_manifest
+from checkpoint.resealing import has_trustees_of
 from checkpoint.sealing.charter import Charter
-from checkpoint.sealing.resealing import has_trustees_of
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder, club_named

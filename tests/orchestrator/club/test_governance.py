@@ -16,8 +16,9 @@ from actors.transport.security.identity import Identity
 from checkpoint.admissions import Applicant
 from checkpoint.format.holdings import Holding
 from checkpoint.load import load_first_keys, load_keys, load_manifest
+from checkpoint.migrations.charters import CONSENT, stored_charters
 from checkpoint.sealing import mailbox, resealing
-from checkpoint.sealing.charter import CHARTER, CONSENT, Charter, followed, machine_code, stored_charters
+from checkpoint.sealing.charter import CHARTER, Charter, followed, machine_code
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.holding_marks import marks_of, write_marks
 from checkpoint.storage.store import Store

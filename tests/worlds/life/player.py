@@ -16,8 +16,8 @@ from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import missing_bytes
 from checkpoint.load import load_keys, load_manifest
+from checkpoint.resealing import has_trustees_of
 from checkpoint.sealing.charter import Charter, machine_code
-from checkpoint.sealing.resealing import has_trustees_of
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.host_record import FILE
 from orchestrator.club.folder.stored_state import is_unconfirmed

@@ -21,8 +21,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from checkpoint.format.hashing import digest
 from checkpoint.format.holdings import MAX_LAYERS
 from checkpoint.format.seal import SealedKey, SealTerms
+from checkpoint.migrations.charters import stored_charters
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter, branches, chain_rank, stored_charters
+from checkpoint.sealing.charter import Charter, branches, chain_rank
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.shares import KeySet, StoredKey, sealed_key
 from checkpoint.storage.store import Store

@@ -1,0 +1,16 @@
+"""The vote files of earlier releases; `participant/storage/acceptor_file.py` has today's format."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+SIGNED_WHOLE_FORMAT = 5
+"""Its voters signed all fields of a decision at once, so its decisions are read as `signed_whole`."""
+UNSTAMPED_S = 60.0
+"""A vote without a stamp is a copy if its ctime is this far from its mtime, as after `tar` or `cp -a`."""
+
+
+def looks_in_place(vote: Path) -> bool:
+    """Guess whether the vote of a release that wrote no stamps is the original file. Raises OSError."""
+    found = vote.stat()
+    return abs(found.st_ctime - found.st_mtime) < UNSTAMPED_S

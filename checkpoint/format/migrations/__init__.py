@@ -1,0 +1,1 @@
+"""What the readers of checkpoints still have to know of earlier formats."""

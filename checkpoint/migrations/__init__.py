@@ -1,0 +1,1 @@
+"""Reads what the clubs of earlier releases have put into their stores."""
