@@ -18,8 +18,7 @@ from actors.run_events.participant import MessageDropped
 from actors.steps.consensus.commit_record import Traffic
 from actors.steps.shared import events
 from actors.steps.shared.shard_jobs import Payload
-from actors.transport.base import Transport
-from actors.transport.link_table import keeps_link
+from actors.transport.base import Transport, keeps_link
 from actors.transport.wire.values import Array, Peer
 
 log = logging.getLogger("tessera.peers")

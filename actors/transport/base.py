@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
+from actors.transport.connections.address import on_loopback
 from actors.transport.links.busy_time import TransferTime
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.values import Array, LinkInfo, Peer, SentBytes, TensorSpec
@@ -78,3 +79,26 @@ class Transport(Protocol):
 
     async def close(self) -> None:
         """Send queued messages for at most a second, then close all links."""
+
+
+def keeps_link(before: Peer | None, now: Peer) -> bool:
+    """Whether a link to `before` is still good: nothing has changed, or it now listens beyond loopback, too."""
+    if before is None or (before.peer_id, before.name) != (now.peer_id, now.name):
+        return False
+    if now.address == before.address:
+        return True
+    return bool(now.address) and on_loopback(before.address) and not on_loopback(now.address)
+
+
+class GossipEvents(Protocol):
+    """Events of gossip links. Called in the event loop; each must return quickly."""
+
+    def on_gossip(self, peer_id: str, data: bytes) -> None:
+        """A message arrived from an authenticated participant of this run."""
+
+    def on_gossip_broken(self, peer_id: str) -> None:
+        """The last connection to a peer broke unexpectedly."""
+
+    def on_gossip_unreachable(self, peer_id: str, address: str, refused: bool) -> None:
+        """No connection formed. `peer_id` is empty if only an address was known; `refused`: no process listens
+        there."""

@@ -8,7 +8,7 @@ import math
 import random
 from collections.abc import Callable, Iterator, Mapping
 
-from actors.transport.connections.address import on_loopback
+from actors.transport.base import keeps_link
 from actors.transport.connections.connection import SHUTDOWN_S, Connection
 from actors.transport.connections.messages import RelayFull
 from actors.transport.connections.profile import LinkProfile
@@ -25,15 +25,6 @@ MAX_WITHOUT_HELLO = 4
 """Connections of one peer whose hello has not arrived: both lanes, and both again after a break."""
 WARN_S = 3600.0
 """The seconds between two warnings that this relay has too many links."""
-
-
-def keeps_link(before: Peer | None, now: Peer) -> bool:
-    """Whether a link to `before` is still good: nothing has changed, or it now listens beyond loopback, too."""
-    if before is None or (before.peer_id, before.name) != (now.peer_id, now.name):
-        return False
-    if now.address == before.address:
-        return True
-    return bool(now.address) and on_loopback(before.address) and not on_loopback(now.address)
 
 
 class LinkTable:

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from actors.transport.base import GossipEvents
 from actors.transport.connections.handshake import check_compatible
 from actors.transport.connections.known_addresses import KnownAddresses
 from actors.transport.connections.messages import LINK_MESSAGES, Envelope, Hello
@@ -47,20 +48,6 @@ _DUPLICATE_CLOSE_S = 1.0
 _MIN_SPACING_S = 1e-6
 """The seconds between two delayed messages of one connection, because timers for the same time fire in any order."""
 _PREFIX = "tcp:"
-
-
-class GossipEvents(Protocol):
-    """Events of gossip links. Called in the event loop; each must return quickly."""
-
-    def on_gossip(self, peer_id: str, data: bytes) -> None:
-        """A message arrived from an authenticated participant of this run."""
-
-    def on_gossip_broken(self, peer_id: str) -> None:
-        """The last connection to a peer broke unexpectedly."""
-
-    def on_gossip_unreachable(self, peer_id: str, address: str, refused: bool) -> None:
-        """No connection formed. `peer_id` is empty if only an address was known; `refused`: no process listens
-        there."""
 
 
 class GossipDetour(Protocol):
