@@ -13,11 +13,12 @@ from pydantic import TypeAdapter
 from actors.interface.serve_config import ServeConfig
 from actors.keeping.listing import HANDED_OVER, LEAVING
 from actors.transport.security.identity import Identity
+from checkpoint import resealing
 from checkpoint.admissions import Applicant
 from checkpoint.format.holdings import Holding
 from checkpoint.load import load_first_keys, load_keys, load_manifest
 from checkpoint.migrations.charters import CONSENT, stored_charters
-from checkpoint.sealing import mailbox, resealing
+from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import CHARTER, Charter, followed, machine_code
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.holding_marks import marks_of, write_marks
