@@ -26,7 +26,7 @@ from actors.interface.listen_address import AUTO
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import MeshStatus, PollAnswer, RunPhase
 from actors.limits.allowance import Allowance, keep_limits
-from actors.limits.store_uploads import share_uplink, upload_meter
+from actors.limits.upload_meter import share_uplink, upload_meter
 from actors.messaging.peer_links import MeshTransport
 from actors.messaging.receiver import Receiver
 from actors.messaging.registry import build_registry

@@ -271,3 +271,83 @@ class RowsStayFrozen(RunEvent):
         "the rows of the tokens {tokens} stay frozen, as in the checkpoint, so the model may never write them; a new "
         "run without checkpoint.resume trains them"
     )
+
+
+# A driver takes the place of one that has died.
+
+
+@event("attached", Severity.INFO)
+class DriverAttached(RunEvent):
+    """The command has found its participants alive, and has started none."""
+
+    participants: int
+    """The number of this site's participants that have answered."""
+    template = "the run has gone on without its driver, so this command attaches to its participants ({participants})"
+
+
+# Run events of a driver that removes lost voters without a person.
+
+RISK = (
+    "If a quorum of the voters is only out of reach, it continues there too, and the run splits into two models. A "
+    "step that only the lost participants had agreed on is trained again."
+)
+
+
+@event("removal", Severity.WARNING)
+class RemovalPlanned(RunEvent):
+    """The owner has asked for removals beforehand."""
+
+    after_s: float
+    template = "lost voters are removed when the run has had no quorum for {after_s:g} s. " + RISK
+
+
+@event("removal", Severity.WARNING)
+class RemovalImpossible(RunEvent):
+    """This driver cannot sign as the owner."""
+
+    reason: str
+    template = "mesh.remove_voters_after_s has no effect without the owner's key: {reason}"
+
+
+@event("removal", Severity.WARNING)
+class RemovalSigned(RunEvent):
+    """The quorum has been missing for as long as the owner allows."""
+
+    view: int
+    participants: tuple[str, ...]
+    after_s: float
+    template = "view {view} has had no quorum for {after_s:g} s: the run is asked to continue without {participants}"
+
+
+# Run events about the traces of torch.profiler.
+
+
+@event("profiler", Severity.INFO)
+class TracesStored(RunEvent):
+    """The traces of a step are in the report's folder."""
+
+    step: int
+    """Counted from 1, as in the setting."""
+    count: int
+    folder: str
+    template = "the profiler's traces of step {step} are in {folder}, one for each rank ({count})"
+
+
+@event("profiler", Severity.WARNING)
+class TracesMissing(RunEvent):
+    """Some ranks that have worked on a step have not delivered its trace."""
+
+    step: int
+    participants: tuple[str, ...]
+    reason: str
+    template = "the profiler's traces of step {step} are missing from {participants}: {reason}"
+
+
+@event("profiler", Severity.WARNING)
+class StepsNotProfiled(RunEvent):
+    """Some of the chosen steps are outside the run."""
+
+    steps: tuple[int, ...]
+    first: int
+    last: int
+    template = "telemetry.profile_steps has {steps}, but this run trains only steps {first} to {last}"

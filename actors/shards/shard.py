@@ -21,7 +21,7 @@ from actors.interface.counted_tokens import loss_scale, split_labels
 from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
-from actors.limits.store_uploads import upload_meter
+from actors.limits.upload_meter import upload_meter
 from actors.shards.card_rounding import round_on_card
 from actors.shards.cheats import Cheater, Glitch
 from actors.shards.operations import Answer, Operation, SnapshotFailed

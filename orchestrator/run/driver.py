@@ -31,9 +31,14 @@ from actors.interface.site import OnSignal, has_one_owner
 from actors.interface.status import MeshStatus
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
-from actors.run_events.attachment import DriverAttached
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import CheckpointSkipped, LaunchedRecomputing, LaunchRepeated, StartedByJob
+from actors.run_events.driver import (
+    CheckpointSkipped,
+    DriverAttached,
+    LaunchedRecomputing,
+    LaunchRepeated,
+    StartedByJob,
+)
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
 from checkpoint.config import CheckpointConfig

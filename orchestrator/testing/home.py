@@ -23,7 +23,7 @@ from actors.shards.supervisor import MakeShards
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared import effects
 from actors.steps.shared.step_state import StepContext
-from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport
+from actors.transport.memory_transport import MemoryHub, MemoryTransport
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.process_loop import ProcessKilledError, ProcessLoop
 from orchestrator.testing.shards import SimulatedShards

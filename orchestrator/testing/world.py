@@ -17,7 +17,7 @@ from typing import Any, Self
 
 from actors.interface.spec import ParticipantSpec
 from actors.steps.shared import effects
-from actors.transport.memory.memory_transport import MemoryHub
+from actors.transport.memory_transport import MemoryHub
 from orchestrator.testing.home import DOWN, Condition, Home, SimulatedFaults, start
 from orchestrator.testing.kernel import Kernel
 from orchestrator.testing.network import Network, Quality

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from actors.inference.accounting.own_tallies import OwnTallies
+from actors.inference.accounting.accounts import OwnTallies
 from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced
 from actors.steps.shared import effects
 from benchmarks import months

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 
 from actors.inference.serving.context import STALLED_TICKS, TIMEOUT_TICKS, ServingContext
 from actors.inference.serving.events import Answered, Refused, Requested, StateKnown
-from actors.inference.serving.known_replicas import KnownReplicas
+from actors.inference.serving.known_replicas import DOUBLING_ROUTES, KnownReplicas, fastest_route
 from actors.inference.serving.messages import (
     Chosen,
     CloseRoute,
@@ -39,7 +39,6 @@ from actors.inference.serving.requests import (
     ServingState,
     Update,
 )
-from actors.inference.serving.route_choice import DOUBLING_ROUTES, fastest_route
 from actors.steps.consensus.schema import digest
 from actors.steps.consensus.timeline import step_of
 from sharding.generation.batch import BLOCK, NO_MATCH, NO_TOKEN

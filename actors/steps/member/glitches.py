@@ -10,8 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import count
 
-from actors.run_events.flow import WorkResumed
-from actors.run_events.planning import InputRefused, MemberGlitched, MemberSuspended
+from actors.run_events.planning import InputRefused, MemberGlitched, MemberSuspended, WorkResumed
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.member.leader import Leader
 from actors.steps.member.self_report import SelfReport

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.run_events.steering import SettingsSteered
+from actors.run_events.settings import SettingsSteered
 from actors.steps.consensus.membership_messages import ChangeSettings
 from actors.steps.member.leader import Leader
 from actors.steps.shared.effects import Steer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from actors.run_events.flow import WorkLeftOut
+from actors.run_events.planning import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.contributors import is_contributor_ticket

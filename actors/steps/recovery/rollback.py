@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from actors.migrations.levels import LAST_LEVEL
-from actors.run_events.steering import ChosenCheckpointMissing, LossSpiked, SpikeTrained
+from actors.run_events.settings import ChosenCheckpointMissing, LossSpiked, SpikeTrained
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision

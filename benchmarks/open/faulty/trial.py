@@ -7,7 +7,7 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 
 from actors.run_events.checks import WorkDisputed
-from actors.run_events.flow import WorkLeftOut
+from actors.run_events.planning import WorkLeftOut
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import CommitRecord
 from benchmarks.open.faulty.outcome import Figure, Outcome, published_figures, shared, summed_figures

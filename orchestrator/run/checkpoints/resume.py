@@ -19,7 +19,7 @@ from actors.run_events.driver import (
     SamplesSkipped,
 )
 from actors.run_events.resuming import StepsNotSaved
-from actors.run_events.steering import SettingsSteered
+from actors.run_events.settings import SettingsSteered
 from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, next_timeline
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, StoreError

@@ -35,7 +35,7 @@ from actors.run_events.participant import (
 )
 from actors.run_events.planning import RollbackProposed, RolledBack, ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished, RunStopping
-from actors.run_events.steering import SettingsSteered
+from actors.run_events.settings import SettingsSteered
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.incidents.arrivals import Arrivals
 from orchestrator.telemetry.incidents.incident import Incident, Notice, about

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from actors.limits.config import LimitsConfig
-from actors.limits.store_uploads import share_uplink, upload_meter
+from actors.limits.upload_meter import share_uplink, upload_meter
 from actors.transport.emulation.shaper import Shaper
 from actors.transport.emulation.shaping import Shape
 from actors.transport.wire.schema import Lane

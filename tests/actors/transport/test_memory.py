@@ -7,7 +7,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport, PerfectConditions
+from actors.transport.memory_transport import MemoryHub, MemoryTransport, PerfectConditions
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.values import Peer

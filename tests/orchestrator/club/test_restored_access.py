@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from actors.inference.spent_scores import StoredSpentScores
+from actors.inference.serving_driver import StoredSpentScores
 from actors.participant.storage.state_dir import state_folder
 from orchestrator.cli.main import main
 from orchestrator.club.folder.host_record import Training

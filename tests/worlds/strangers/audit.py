@@ -6,8 +6,8 @@ from collections import Counter
 
 import numpy as np
 
-from actors.run_events.flow import WorkLeftOut
 from actors.run_events.leadership import StepPaused
+from actors.run_events.planning import WorkLeftOut
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision

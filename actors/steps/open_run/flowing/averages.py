@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from actors.run_events.flow import CodecNotLearned
+from actors.run_events.planning import CodecNotLearned
 from actors.steps.averaging import allreduce
 from actors.steps.averaging.ownership import FEWEST_PARTS, weights_for
 from actors.steps.consensus.commit_record import AveragedChunks, CommitRecord

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from actors.run_events.flow import MicrobatchesDropped
+from actors.run_events.planning import MicrobatchesDropped
 from actors.steps.consensus.committed_view import Route
 from actors.steps.open_run.flowing.memory import Flight, FlowMemory
 from actors.steps.open_run.flowing.pace import MOST_SPOILT, culprits, spoiler

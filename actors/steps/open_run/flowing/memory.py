@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from dataclasses import dataclass, field
 
-from actors.run_events.flow import WorkResumed
+from actors.run_events.planning import WorkResumed
 from actors.steps.consensus.commit_record import AveragedChunks, CommitRecord
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.contributors import MachineName

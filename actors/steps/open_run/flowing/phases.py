@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from actors.run_events.flow import RoundReopened
+from actors.run_events.planning import RoundReopened
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.open_run.flowing.averages import FlowAverages

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from itertools import pairwise
 
-from actors.run_events.flow import ValidationSkipped
+from actors.run_events.planning import ValidationSkipped
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.packed_work import added_bytes, to_bitmap

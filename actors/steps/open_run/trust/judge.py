@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
-from actors.run_events.flow import WorkLeftOut
+from actors.run_events.planning import WorkLeftOut
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.contributors import public_name
 from actors.steps.open_run.trust.messages import LeftOut

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from actors.inference.accounting import own_tallies
-from actors.inference.accounting.accounts import RESEND_S, Accounts
+from actors.inference.accounting import accounts
+from actors.inference.accounting.accounts import OTHER_KEYS, RESEND_S, Accounts, OwnTallies
 from actors.inference.accounting.key_list import KeyList
 from actors.inference.accounting.messages import KeysSigned, TallySigned
-from actors.inference.accounting.own_tallies import OTHER_KEYS, OwnTallies
 from actors.inference.accounting.vocabulary_transfer import ANSWER_S
 from actors.inference.serving.requests import Ending, RouteEnded
 from actors.steps.shared.events import PeerUp, Received, Tick
@@ -98,7 +97,7 @@ def test_a_record_is_kept_once_its_signer_is_a_member():
 
 
 def test_totals_grow_with_keys_up_to_a_limit_and_lose_no_token(monkeypatch):
-    monkeypatch.setattr(own_tallies, "NAMED_ROWS", 600)
+    monkeypatch.setattr(accounts, "NAMED_ROWS", 600)
     own = OwnTallies("g1", "p", lambda tally: b"")
     for number in range(2000):
         assert own.count(replace(ENDED, stage=0, account=f"key {number % 1000}"))

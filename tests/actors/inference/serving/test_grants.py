@@ -11,7 +11,7 @@ import pytest
 from actors.club.agreed_file import Agreed
 from actors.inference.serving.grants import Grant, ScoreRules
 from actors.inference.serving.requests import Reason, Request
-from actors.inference.spent_scores import StoredSpentScores
+from actors.inference.serving_driver import StoredSpentScores
 from actors.interface.config import MeshConfig
 from checkpoint.sealing.keys import PrivateKey
 from tests.actors.inference.serving.world import World

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.inference.accounting.own_tallies import OwnTallies
+from actors.inference.accounting.accounts import OwnTallies
 from actors.inference.serving.requests import Ending, RouteEnded
 from actors.interface.status import Event
 from actors.run_events.checks import WorkDisputed

@@ -1,1 +1,0 @@
-"""The transport between participants of one process, for tests and simulations."""
