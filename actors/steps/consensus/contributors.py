@@ -29,11 +29,6 @@ def contributors_of(
     return frozenset(tickets.values()).difference(peer for peer, group in groups if group.startswith(SITE))
 
 
-def account_of(ticket: str) -> str:
-    """Return the account for which a door has made a ticket. Any other ticket is an account of its own."""
-    return ticket.partition("/")[0]
-
-
 @dataclass(frozen=True)
 class MachineName:
     """The name in the ticket that a door gives to a contributor's machine."""

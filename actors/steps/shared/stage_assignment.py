@@ -40,11 +40,6 @@ def allowed(setup: StepSetup, stages: Iterable[int]) -> bool:
     return setup.stages == 1 or is_within(sum(setup.share(stage) for stage in held), setup.max_share)
 
 
-def held_by(decision: Decision, peer: str) -> set[int]:
-    """Return the stages of this run that count for a peer's share: its own, and those of its group."""
-    return {*decision.assignments.get(peer, ()), *decision.stages_by_group.get(group_of(decision, peer), ())}
-
-
 def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) -> bool:
     """Whether a key and its group may each have a stage, with all that they have held in this run and before it."""
     model = setup.layers

@@ -684,11 +684,6 @@ class StepContext:
         """The newest decision, for participants that know its view."""
         return Decided(self.decision, self.proofs.newest)
 
-    def send_reachable(self, message: object) -> None:
-        """Send to all other participants that can be reached, voters or not."""
-        for peer in sorted(self.peers.reachable - {self.me.peer_id}):
-            self.send(peer, message)
-
     def send_members(self, message: object) -> None:
         """Send to all members that can be reached, this one included."""
         reachable = (member.peer_id for member in self.view.members if member.peer_id in self.peers.reachable)

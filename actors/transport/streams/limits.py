@@ -22,5 +22,3 @@ CORE_S_PER_GB = 1.8
 SERIAL_CORE_S_PER_GB = 0.3
 """The part of `CORE_S_PER_GB` that holds the GIL, with large messages. With messages of 1 MiB it is up to twice this.
 """
-SINGLE_CONNECTION_CORE_S_PER_GB = 1.5
-"""Processor seconds to send or to receive 10**9 bytes without streams. All of them are serial."""

@@ -244,13 +244,11 @@ def test_messages_to_the_participant_itself_are_handled_within_the_event() -> No
     assert one.out == [Send("s0b", MESSAGE, ("theirs",))]
 
 
-def test_messages_to_members_and_to_all_reachable_peers_reach_them() -> None:
+def test_a_message_to_the_members_reaches_only_them() -> None:
     one = context()
     one.peers.reachable = {"s0a", "s1a", "joiner"}
     one.send_members(MESSAGE)
     assert [send.to for send in wanted(one, Send)] == ["s1a"] and len(one.inbox) == 1
-    one.send_reachable(MESSAGE)
-    assert [send.to for send in wanted(one, Send)] == ["s1a", "joiner", "s1a"] and len(one.inbox) == 1
 
 
 def test_the_end_of_the_run_is_sent_to_all_once() -> None:
