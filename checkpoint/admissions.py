@@ -81,7 +81,13 @@ class Admissions:
 
     def __init__(self, rules: CheckpointConfig) -> None:
         self._rules = rules
-        self.approvals = SignedApprovals(rules)
+        self.approvals = SignedApprovals(
+            training=rules.training,
+            club=rules.club,
+            owner=rules.owner,
+            trustees=rules.trustees,
+            trustees_needed=rules.trustees_needed,
+        )
         """They count only until the club has a log."""
         self._charter: Charter | None = None
         """The newest one that the log has made."""

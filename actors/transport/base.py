@@ -88,17 +88,3 @@ def keeps_link(before: Peer | None, now: Peer) -> bool:
     if now.address == before.address:
         return True
     return bool(now.address) and on_loopback(before.address) and not on_loopback(now.address)
-
-
-class GossipEvents(Protocol):
-    """Events of gossip links. Called in the event loop; each must return quickly."""
-
-    def on_gossip(self, peer_id: str, data: bytes) -> None:
-        """A message arrived from an authenticated participant of this run."""
-
-    def on_gossip_broken(self, peer_id: str) -> None:
-        """The last connection to a peer broke unexpectedly."""
-
-    def on_gossip_unreachable(self, peer_id: str, address: str, refused: bool) -> None:
-        """No connection formed. `peer_id` is empty if only an address was known; `refused`: no process listens
-        there."""

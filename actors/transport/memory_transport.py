@@ -10,8 +10,9 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from actors.transport.base import GossipEvents, TransportEvents
+from actors.transport.base import TransportEvents
 from actors.transport.connections.refusals import Refusals
+from actors.transport.gossip.events import GossipEvents
 from actors.transport.links.busy_time import SentCounter, TransferTime
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from actors.transport.aside_router import AsideRouter, Envelopes
-from actors.transport.base import GossipEvents, TransportEvents
+from actors.transport.base import TransportEvents
 from actors.transport.connections.acceptor import Acceptor
 from actors.transport.connections.address import join_address
 from actors.transport.connections.connection import Connection
@@ -43,6 +43,7 @@ from actors.transport.connections.sockets import open_listener
 from actors.transport.dialer import Dialer
 from actors.transport.emulation.shaper import Shaper
 from actors.transport.emulation.shaping import Shape
+from actors.transport.gossip.events import GossipEvents
 from actors.transport.gossip.gossip_links import GossipLinks
 from actors.transport.line_tests import LineTests
 from actors.transport.link_table import LinkTable, OpenConnections

@@ -8,11 +8,11 @@ from __future__ import annotations
 import contextlib
 import json
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 
 from pydantic import TypeAdapter
 
-from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.charter import Spans
@@ -67,34 +67,36 @@ _APPROVAL = TypeAdapter(Approval)
 
 
 class SignedApprovals:
-    """What one reader has found of a run's approvals. `rules` has the trustees whose signatures count."""
+    """What one reader has found of a run's approvals. The arguments are those of `CheckpointConfig`."""
 
-    def __init__(self, rules: CheckpointConfig) -> None:
-        self._rules = rules
+    def __init__(self, *, training: str, club: str, owner: str, trustees: Sequence[str], trustees_needed: int) -> None:
+        self._training = training
+        self._club = club
+        self._owner = owner
+        self._trustees = trustees
+        self._trustees_needed = trustees_needed
         self.found: list[Approval] = []
         """The approvals of the present trustees."""
         self._read: set[str] = set()
 
     def read(self, store: Store) -> bool:
         """Take those that have come to the store, and return whether there were any. Raises StoreError."""
-        rules = self._rules
         found = []
-        for path in mailbox.listed(store, mailbox.run_folder(rules.training), APPROVAL, self._read):
+        for path in mailbox.listed(store, mailbox.run_folder(self._training), APPROVAL, self._read):
             data = mailbox.read(store, path)
             self._read.add(path)
             with contextlib.suppress(ValueError):  # any member may have put it there
                 approval = Approval.parse(data)
-                is_trustee = PublicKey.parse(approval.trustee) in map(PublicKey.parse, rules.trustees)
-                if is_trustee and approval.club == rules.club:
+                is_trustee = PublicKey.parse(approval.trustee) in map(PublicKey.parse, self._trustees)
+                if is_trustee and approval.club == self._club:
                     found.append(approval)
         self.found = [*self.found, *found]  # another thread may be asking, so it is replaced whole
         return bool(found)
 
     def layers_of_code(self, code: str) -> set[int]:
         """Return the layers that enough trustees have approved for a machine. Its ticket is the host's approval."""
-        rules = self._rules
-        owner = PublicKey.parse(rules.owner)
+        owner = PublicKey.parse(self._owner)
         own = [one for one in self.found if one.code == code]
         signed = {(key, layer) for one in own if (key := PublicKey.parse(one.trustee)) != owner for layer in one.layers}
-        needed = max(1, rules.trustees_needed - (owner in map(PublicKey.parse, rules.trustees)))
+        needed = max(1, self._trustees_needed - (owner in map(PublicKey.parse, self._trustees)))
         return {layer for layer, count in Counter(layer for _, layer in signed).items() if count >= needed}

@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from actors.transport.base import GossipEvents
 from actors.transport.connections.handshake import check_compatible
 from actors.transport.connections.known_addresses import KnownAddresses
 from actors.transport.connections.messages import LINK_MESSAGES, Envelope, Hello
@@ -24,6 +23,7 @@ from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import dial
 from actors.transport.emulation.shaping import Shape
 from actors.transport.gossip.access_link import DialBacks, OutsideHost, SpeedTests
+from actors.transport.gossip.events import GossipEvents
 from actors.transport.gossip.gossip_connection import FrameKind, GossipConnection
 from actors.transport.wire.values import Peer
 
