@@ -10,11 +10,13 @@ from orchestrator.config.given import Given
 from orchestrator.config.pretrained import generic_defaults
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import typed
+from orchestrator.environment.installation.run_configs import EXPERTS
 from sharding.architecture import parse_architecture
 from sharding.config import ModelConfig
 from sharding.inspection.settings import new_model_settings
 from sharding.pretrained.config_source import ConfigSource, config_source
 
+EXAMPLES = {"example:experts_30b": EXPERTS}
 OWN_TOKENIZERS = ("bytes", "bpe")
 """They have no padding token, so the config's would be a token of the text whose embedding never learns."""
 CHANGEABLE = ("vocab_size", "pad_token_id", "max_positions")
@@ -68,7 +70,7 @@ def _source(model: ModelConfig) -> ConfigSource:
     try:
         if model.architecture:
             return ConfigSource(parse_architecture(model.architecture).config, model.revision)
-        return config_source(model.config, model.revision)
+        return config_source(str(EXAMPLES.get(model.config, model.config)), model.revision)
     except ValueError as error:
         raise ConfigError(f"model.config: {error}") from None
 

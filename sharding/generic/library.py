@@ -9,6 +9,7 @@ import threading
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import torch
@@ -27,6 +28,7 @@ class UnfitModelError(ValueError):
     """A model cannot be computed in stages. The message is the reason, as the second half of a sentence."""
 
 
+@cache
 def library() -> Any:
     """Import transformers. Raises ValueError if it is missing or too old."""
     check_transformers()

@@ -90,8 +90,10 @@ class Comparison:
     def check_initial_values(self) -> None:
         """Raise UnfitModelError unless transformers can initialise each tensor on its own."""
         initializer = Initializer(self._architecture)
-        for stage in self._stages:
-            for name, parameter in stage.named_parameters():
+        kinds = self._architecture.layers
+        repeated = tuple(f"layers.{layer}." for layer, kind in enumerate(kinds) if kinds.index(kind) < layer)
+        for name, parameter in (pair for stage in self._stages for pair in stage.named_parameters()):
+            if not name.startswith(repeated):
                 initializer.value(name, parameter.shape, 0)
 
     def _check_lengths(self, wanted: Tensor) -> None:

@@ -20,6 +20,10 @@ MIXED_CROWD = RUN_CONFIGS / "open_3b.participants.yml"
 """The machines of open_3b.yaml."""
 LABS = RUN_CONFIGS / "labs.participants.yml"
 """The sites of labs.yaml."""
+EXPERTS = RUN_CONFIGS / "experts_30b.json"
+"""The architecture of experts_30b.yaml."""
+EXPERTS_CLUSTER = RUN_CONFIGS / "experts_30b.participants.yml"
+"""Its nodes."""
 BATCH_SCRIPT = RUN_CONFIGS.parent / "slurm.sbatch"
 """The script with which Slurm runs Tessera."""
 USES = {
@@ -33,6 +37,10 @@ USES = {
     "workstation.yaml": ("Two GPUs of 24 GB", "simulate --config {} data.source=my-texts/ data.tokenizer=bpe"),
     "node.yaml": ("Eight GPUs of 80 GB", "simulate --config {} data.source=my-texts/ data.tokenizer=tokenizer.json"),
     "cluster.yaml": ("A Ray cluster that you have started", "train --config {}"),
+    "experts_30b.yaml": (
+        "A mixture of experts of 30 billion parameters",
+        "plan --config {} --participants {participants}",
+    ),
     "mixed_homes.yaml": ("Eight homes and a billion parameters: plan, then `tessera invite`", "plan --config {}"),
     "labs.yaml": ("Four labs and 8 billion parameters", "plan --config {} --participants {participants}"),
     "open_3b.yaml": (
@@ -61,6 +69,7 @@ def write_run_configs(folder: Path) -> list[Path]:
     Raises ValueError, and writes nothing, if the folder has another file of such a name, or cannot be written.
     """
     sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS, MIXED_CROWD, OPEN_PARTICIPANTS, LABS, BATCH_SCRIPT]
+    sources += [EXPERTS, EXPERTS_CLUSTER]
     sources = [source for source in sources if source.exists()]  # a lab's wheel lacks the files that it has edited
     try:
         copies = {folder / source.name: _content(source, folder) for source in sources}
