@@ -6,7 +6,6 @@
 # all their experts, and its GPUs split the microbatch and the optimizer's state.
 model:
   config: example:experts_30b  # that is experts_30b.json. Name your own file, a model's folder, or a name on the Hub
-  mask_documents: true
 layout:
   stages: 4
   replicas: 1

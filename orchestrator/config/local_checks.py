@@ -46,8 +46,6 @@ def check_local(config: RunConfig) -> None:
             )
         if model.block and local.zero_stage == 3:
             raise ConfigError(f"{key}.zero_stage=3 cannot know which parameters a custom block uses. Set it to 2.")
-        if model.generic and local.zero_stage == 3:
-            raise ConfigError(f"{key}.zero_stage=3 does not work with the layers of transformers. Set it to 2.")
         if local.offload != "none" and local.zero_stage == 0:
             raise ConfigError(f"{key}.offload={local.offload} needs {key}.zero_stage=1 or more.")
         try:

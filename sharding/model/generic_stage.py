@@ -5,7 +5,7 @@ Legend: B batch, T tokens, W channels at a boundary.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Self
@@ -96,6 +96,20 @@ class GenericStage(StageModule):
             dtype = read_type(one, getattr(module, attribute).dtype, self._shell.in_fp32)
             vars(module)["_holder"] = holder  # not in the function, which a deep copy of the stage would share
             redirect(module, attribute, partial(_read_from_holder, one, name, dtype))
+
+    def borrowed_parameters(self) -> Iterator[tuple[nn.Module, nn.Parameter]]:
+        """Yield the parameters that may be read without a call of their own module, after one that is called meanwhile.
+
+        Mamba reads the weight of its convolution, for example, and the model reads its last norm in `norm`.
+        """
+        for layer in self.layers.values():
+            for module in layer.modules():
+                if module is not layer and not isinstance(module, SlicedLinear):
+                    yield from ((layer, one) for one in module.parameters(recurse=False))
+        held = {one.alias for one in (*self._architecture.first[1:], *self._architecture.last)}
+        for name in sorted(held & dict(self.named_parameters()).keys()):
+            if not name.startswith("head."):
+                yield self, self.get_parameter(name)
 
     def train(self, mode: bool = True) -> Self:
         """Leave the model's own dropout off: a microbatch that is computed again must give the same result."""

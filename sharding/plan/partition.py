@@ -188,7 +188,7 @@ def balanced_layers(layers: int, stages: int, rate: Callable[[StageSpec], float]
     blocks = [min(first, layers - stages + 1), *[1] * (stages - 1)]
 
     def with_another(stage: int) -> tuple[float, int]:
-        count = blocks[stage] + 1
+        count = min(layers, blocks[stage] + 1)
         start = max(0, layers - count) * stage // max(1, stages - 1)  # about where it will be, for layers that differ
         return -rate(StageSpec(stage, stages, start, start + count, stage == 0, stage == stages - 1)), stage
 

@@ -84,7 +84,7 @@ def _is_accepted(degrees: Degrees, model: ModelConfig, sequences: int, rows_toge
         check_tensor_parallel(model, degrees.tensor_parallel)
     except ValueError:
         return False
-    if degrees.zero_stage == 3 and (model.block or model.generic):
+    if degrees.zero_stage == 3 and model.block:
         return False
     if rows_together > 1 and sequences % (degrees.data_parallel * rows_together):
         return False
