@@ -59,10 +59,12 @@ class MeshSettings:
     """`http://HOST:PORT` or `socks5://HOST:PORT` of a proxy for all hosts outside `NO_PROXY`. Empty: a direct
     connection, or else `HTTPS_PROXY` or `ALL_PROXY`. `none`: no proxy."""
     idle_limit_s: Annotated[float, Interval(ge=0, le=1_000_000), Unit("s")] = 0.0
-    """How long a lab's Slurm job waits at least for absent labs, before it is requeued. 0: the host's value, or no
-    limit."""
+    """How long a lab's Slurm job waits at least for absent labs, before it is requeued. 0: the host's value, or
+    `max_idle_s`."""
     common_start_s: Annotated[float, Interval(ge=1, le=1_000_000), Unit("s")] = 3600.0
     """The labs' jobs have common starts at its multiples in Unix time."""
+    max_idle_s: Annotated[float, Interval(ge=0, le=1_000_000), Unit("s")] = 5400.0
+    """How long this lab's Slurm job waits at most, since centres kill jobs with idle GPUs. 0: no limit."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,7 +20,8 @@ from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
 from orchestrator.planning.majority_cuts import MajorityCuts
-from orchestrator.planning.queue_gain import JOB_HOURS, hand_over_notice_s, planned_cuts
+from orchestrator.planning.presences import JOB_HOURS
+from orchestrator.planning.queue_gain import hand_over_notice_s, planned_cuts
 
 TIME_SHARE = 0.7
 KILLED_SHARE = 0.1

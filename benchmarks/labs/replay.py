@@ -17,12 +17,11 @@ from orchestrator.club.switching import rule
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.majorities.holdings import majority_of
 from orchestrator.planning.majority_cuts import MajorityCuts
+from orchestrator.planning.presences import HELD_S
 from orchestrator.run.slurm import common_start
 
 RESTART_S = 15.0
 """A lab's command is silent for this long when it starts, and again after each run."""
-HELD_S = 86_400.0
-"""A user is assumed to release a held job after a day."""
 CALM_S = 120.0
 """While nothing has changed for a minute, the rules are asked only this often."""
 
@@ -241,11 +240,9 @@ class Replay:
             self._end_job(lab, now)
 
     def _begin_job(self, lab: _Lab) -> None:
-        mesh = self._config.mesh
         lab.queues_s.append(lab.job.queued_s)
         lab.idle = common_start.IdleRule(
-            mesh.idle_limit_s,
-            mesh.common_start_s,
+            self._config.mesh,
             queued_s=lab.job.queued_s,
             fruitless_starts=lab.fruitless_starts,
             recent_queues_s=lab.queues_s,
@@ -297,8 +294,6 @@ class Replay:
                     if self._run.phase is _Phase.RESTING:
                         self._stopped_at = None
         assert lab.idle is not None
-        if not self._config.mesh.idle_limit_s:
-            return
         for left in lab.idle.handle(self._now, awaited, has_stepped=lab.has_stepped):
             if isinstance(left, common_start.Requeue):
                 self._requeue(lab, left.begin)
@@ -348,7 +343,7 @@ class Replay:
             is_running=lab.is_running,
             has_closed=lab.name in run.closed,
             waited_s=now - run.lacks_since.get(lab.name, (step, now))[1],
-            seconds_left=lab.job.limit - now,
+            seconds_left=lab.job.limit - self._notice_s - now,
         )
         lab.heard_at = now
         return rule.Roll(lab.word, others, run.cut, overdue, silent_s=silent_s)

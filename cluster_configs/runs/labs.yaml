@@ -21,6 +21,7 @@ local:
 mesh:
   profile: wan  # 8 bits a value between the stages; codec.name=dense rounds nothing
   idle_limit_s: 600  # a job that waits longer for other labs requeues for the next full hour
+  # max_idle_s: 0  # each lab's job waits at most 90 minutes. If its centre allows more, the labs gain far more
 train:
   steps: 40000
   num_microbatches: 256  # 4.2 million tokens a step

@@ -11,9 +11,11 @@ from actors.limits.allowance import LEAVE
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import member_key
 from orchestrator.artifacts.trustee.sealed_run import owner_key
+from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.earlier_cuts import EarlierCuts
 from orchestrator.club.folder.missed_records import MissedRecords
 from orchestrator.club.folder.wanted_scores import WantedScores, standing_grant
+from orchestrator.club.log.run_rules import training_timeline
 from orchestrator.club.trustees.answering import member_trustee
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.inference.evaluation.scheduled import Evaluations
@@ -74,18 +76,21 @@ class ClubEvaluations(Evaluations):
 
     def __init__(self, context: DriverContext) -> None:
         config = context.config
-        super().__init__(context, lambda: str(standing_grant(config.site.folder, config.checkpoint.first_timeline)))
+        club = ClubFolder.at(config.site.folder)
+        self._training = config.checkpoint.first_timeline if club is None else training_timeline(club.notice)
+        super().__init__(context, lambda: str(standing_grant(config.site.folder, self._training)))
 
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
         """A head that is public needs no budget."""
         super().begin(config, genesis)
         if self._job.grant:
-            self._wanted = WantedScores.of(config)
+            self._wanted = WantedScores.of(config, self._training)
 
     def status(self, status: MeshStatus) -> None:
         """An evaluation that has become due meanwhile starts at once."""
-        folder = self.context.config.site.folder
-        if self._wanted is None or self._wanted.is_granted(folder):
+        config = self.context.config
+        folder = config.site.folder
+        if self._wanted is None or self._wanted.is_granted(folder, config.checkpoint.first_timeline):
             self._wanted = None
             super().status(status)
         elif status.has_begun:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import fields
+from pathlib import Path
 
 from rich.console import Console
 
+from actors.interface.errors import problem
 from actors.interface.serve_config import SHARED_SERVE_SETTINGS, ServeConfig
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.host_record import FILE, Training
+from orchestrator.club.folder.lab_seats import with_seat_devices
 from orchestrator.club.folder.remembered import OF_A_LAB
 from orchestrator.club.folder.stored_state import approve_last_hosted, standing_of
 from orchestrator.club.formats.notice import is_signed_by
@@ -23,9 +26,12 @@ from orchestrator.club.switcher import with_switches
 from orchestrator.club.switching.cuts import approved_plan
 from orchestrator.club.switching.stopping import note_first_start
 from orchestrator.club.system import CommandSystem
+from orchestrator.config.given import from_argument
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.tickets import Ticket
+from orchestrator.run.doctor.device_proof import DeviceError
+from orchestrator.run.ending.errors import EXIT_CODES
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.role import Role
 from orchestrator.run.joining.runner import take_part
@@ -84,7 +90,7 @@ def host(
         )
         return with_switches(command, waiting, config, system, continues=options.continues and not is_restarted)
 
-    return take_part("host", training.folder, config, role, console, system)
+    return _take_part("host", training.folder, config, given, role, console, system)
 
 
 def _is_checked_early(training: Training) -> bool:
@@ -145,7 +151,29 @@ def join(
         command = GuestCommand(ticket, settings, waiting, console, system, check_block)
         return with_switches(command, waiting, own, system, continues=continues and not system.is_restarted)
 
-    return take_part("join", folder, own, role, console, system)
+    given = [key for setting in settings for key in from_argument(setting)]
+    return _take_part("join", folder, own, given, role, console, system)
+
+
+def _take_part(
+    kind: str,
+    folder: Path,
+    own: RunConfig,
+    given: Collection[str],
+    role: Callable[[Waiting], Role],
+    console: Console,
+    system: CommandSystem,
+) -> int:
+    """Check the GPUs of a lab's seat, and take part. In a job, a fault of the node is a failure, which is retried."""
+    try:
+        if not system.is_restarted:
+            own = with_seat_devices(own, folder, given, system.free_memory)
+        return take_part(kind, folder, own, role, console, system)
+    except (DeviceError, OSError) as error:
+        if not system.place.job:
+            raise
+        console.print(problem(error))
+        return EXIT_CODES["failed"]
 
 
 def _has_inherited_training(training: Training, options: HostOptions, system: CommandSystem) -> bool:

@@ -37,6 +37,7 @@ from orchestrator.club.switching.cuts import (
     cut_speeds,
     delete_earlier_snapshots,
     is_possible,
+    job_notice_s,
     labs_of,
     prepare_seats,
     publish_decisions,
@@ -469,7 +470,7 @@ class SwitchingLab:
         return self._rule[1:]
 
     def _presence(self, now: float) -> rule.Presence:
-        left_s = self._system.job_ends_at - now
+        left_s = self._system.job_ends_at - now - job_notice_s(self._notice)  # the lab leaves at its notice
         return self._progress.presence(self._notice, now, is_running=self._is_running, seconds_left=left_s)
 
     def _call(self, own: rule.Presence, *, is_leaving: bool = False) -> None:

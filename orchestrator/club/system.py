@@ -6,10 +6,9 @@ virtual, whose calls stay in one process, and whose threads take turns.
 
 from __future__ import annotations
 
-import math
-import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +31,7 @@ from orchestrator.run.doctor.greeting import Greeter, greet_all
 from orchestrator.run.doctor.path import measure_speed
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.system import JoiningSystem, RunningSystem
+from orchestrator.run.slurm.time_limit import TimeLimit
 
 
 class System(JoiningSystem):
@@ -87,8 +87,11 @@ class System(JoiningSystem):
     @property
     def job_ends_at(self) -> float:
         """The Unix time of the job's limit; infinite if the scheduler does not say it."""
-        end = os.environ.get("SLURM_JOB_END_TIME", "")
-        return float(end) if end.isdecimal() else math.inf
+        return self._time_limit.ends_at(self.clock.wall())
+
+    @cached_property
+    def _time_limit(self) -> TimeLimit:
+        return TimeLimit()
 
     # A guest
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from actors.interface.config import MeshSettings
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.closed_run import layout_settings, with_layout
@@ -23,6 +24,7 @@ from orchestrator.planning.machines.participant import (
     states_time_shares,
     time_shares,
 )
+from orchestrator.planning.presences import drawn_presences
 from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.queue_gain import Switching, has_cuts, switching
 from orchestrator.planning.run_plan import RunPlan
@@ -30,8 +32,6 @@ from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import averagings
 from orchestrator.planning.worth.reached_loss import step_tokens
 
-ENUMERATED_SITES = 12
-"""Up to this many sites, every way in which some are away is counted. With more, a sample of these ways is."""
 LOOPBACK = HomeConnection(delay_s=1e-4)
 SLOWER_LINES = tuple(2 ** (-halvings / 2) for halvings in range(1, 17))
 """The shares of today's lines at which whole replicas are compared with stages."""
@@ -106,7 +106,6 @@ def labs_outlook(plan: RunPlan, notify: Notify = silent) -> LabsOutlook | None:
     labs = sum(not members.isdisjoint(site) for site in sites_of(plan.participants))
     best_days = days = plan.seconds(plan.best) / DAY_S
     shares = time_shares(plan.participants)
-    overlap = _speed_with_queues(plan.participants, plan.best.layout.groups, shares)
     aligned = min(shares[number] for number in members)
     speed = 1.0
     with_cuts = None
@@ -119,6 +118,8 @@ def labs_outlook(plan: RunPlan, notify: Notify = silent) -> LabsOutlook | None:
             labs = first.labs
             speed = first.speed
             days = plan.tokens / plan.best.tokens * first.step_s / DAY_S
+    else:
+        overlap = _speed_with_queues(plan.participants, plan.best.layout.groups, shares, plan.config.mesh)
     notify("Planning whole replicas")
     jobs = lab_jobs(plan, with_cuts.notice_s if with_cuts else 0)
     outlook = LabsOutlook(
@@ -195,27 +196,29 @@ def _divided(machine: PlannedParticipant, cards: int) -> list[PlannedParticipant
 
 
 def _speed_with_queues(
-    machines: Sequence[PlannedParticipant], groups: Sequence[Sequence[int]], shares: Sequence[float]
+    machines: Sequence[PlannedParticipant],
+    groups: Sequence[Sequence[int]],
+    shares: Sequence[float],
+    mesh: MeshSettings,
 ) -> float:
-    """Return the mean share of a layout's speed, if each site is there for its share of the time, independently.
+    """Return the mean share of a layout's speed, if each site has a queue of its own.
 
     The emptiest stage sets the pace, and a run pauses without a majority of its members.
     """
     members = {number for group in groups for number in group}
     sites = [site for site in sites_of(machines) if not members.isdisjoint(site)]
-    chances = np.array([shares[site[0]] for site in sites])
-    if all(len(group) == 1 for group in groups):
-        return float(chances.prod())
-    if len(sites) <= ENUMERATED_SITES:
-        is_there = (np.arange(2 ** len(sites))[:, None] >> np.arange(len(sites))) % 2 == 1
-        weights = np.where(is_there, chances, 1 - chances).prod(1)
-    else:
-        is_there = np.random.default_rng(0).random((2**ENUMERATED_SITES, len(sites))) < chances
-        weights = np.full(len(is_there), 1 / len(is_there))
     flops = np.array([[sum(machines[n].flops for n in site if n in group) for group in groups] for site in sites])
-    paces = (is_there @ flops / flops.sum(0)).min(1)
-    has_majority = 2 * is_there @ np.array([len(members.intersection(site)) for site in sites]) > len(members)
-    return float(weights @ (paces * has_majority))
+    votes = np.array([len(members.intersection(site)) for site in sites])
+
+    def pace(present: frozenset[int]) -> float:
+        rows = sorted(present)
+        if 2 * votes[rows].sum() <= len(members):
+            return 0.0
+        return float((flops[rows].sum(0) / flops.sum(0)).min())
+
+    site_shares = {number: shares[site[0]] for number, site in enumerate(sites)}
+    presences = drawn_presences(site_shares, mesh, lambda present: present if pace(present) else frozenset())
+    return sum(chance * pace(present) for present, chance in presences.shares.items())
 
 
 def _whole_replicas(plan: RunPlan, overlap: float) -> WholeReplicas | None:
@@ -242,7 +245,9 @@ def _whole_replicas(plan: RunPlan, overlap: float) -> WholeReplicas | None:
         tokens_per_s=best.tokens_per_s,
         token_factor=best.token_factor,
         speed=speed,
-        speed_with_queues=speed * _speed_with_queues(machines, best.layout.groups, own_shares) / overlap
+        speed_with_queues=speed
+        * _speed_with_queues(machines, best.layout.groups, own_shares, plan.config.mesh)
+        / overlap
         if overlap
         else math.inf,
         faster_below_mbps=_crossover_mbps(plan, machines, choices) if speed < 1 else None,

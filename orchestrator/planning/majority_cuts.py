@@ -25,9 +25,12 @@ from orchestrator.planning.majorities.switch_times import AGREEING_S, CutState
 from orchestrator.planning.offers import DeclaredOffer
 from orchestrator.planning.run_plan import TOLERANCE
 from orchestrator.telemetry.format.text import share
-from orchestrator.telemetry.incidents.incident import all_names
+from orchestrator.telemetry.incidents.incident import all_names, names
 from sharding.plan.layer_shares import LayerShares, stage_layers
 
+_CODECS = ("dense", "quantized")
+"""They keep nothing at a boundary, so the boundaries can move."""
+_FEWEST_LABS = 3
 MOST_LABS = 8
 """Eight labs have 93 majorities, and each further lab doubles their number."""
 _NOTHING_HELD: Mapping[str, Collection[int]] = MappingProxyType({})
@@ -103,6 +106,20 @@ class MajorityCuts:
     def cut_for(self, present: Collection[str]) -> MajorityCut | None:
         """Return the first cut whose labs are all present; None if these labs have to wait."""
         return next((cut for cut in self.cuts if cut.labs.issubset(present)), None)
+
+
+def unmet_need(config: RunConfig, boxes: Mapping[str, int]) -> str:
+    """Return the first thing that labs with these numbers of boxes lack for cuts; an empty text if nothing."""
+    crowded = [lab for lab, count in boxes.items() if count > 1]
+    needs = {
+        f"one node for each lab, unlike {names(crowded) if crowded else ''}": not crowded,
+        f"{_FEWEST_LABS} to {MOST_LABS} labs": _FEWEST_LABS <= len(boxes) <= MOST_LABS,
+        "layout.replicas=1": config.layout.replicas == 1,
+        "averaging.interval=1": config.averaging.interval == 1,
+        "codec.name=dense or quantized": config.codec.name in _CODECS and not config.codec.overrides,
+        "serve.after_training=false": not config.serve.after_training,
+    }
+    return next((need for need, is_met in needs.items() if not is_met), "")
 
 
 def majority_cuts(

@@ -60,7 +60,10 @@ def make_plan(
     # A founding gives each stage at least the replicas that the labs have asked for.
     are_labs = listed is not None and is_consortium(config, listed) and is_exact_pretraining(config)
     replicas = config.layout.replicas if are_labs and "layout.replicas" in {*kept, *(given or ())} else 1
-    if listed and are_labs and config.layout.majority_cuts and can_switch(config, listed):
+    is_club = listed is not None and is_consortium(config, listed)
+    if is_club and given is not None and "serve.after_training" not in {*kept, *given}:  # as a founding by files does
+        config = replace(config, serve=replace(config.serve, after_training=False))
+    if listed and is_club and config.layout.majority_cuts and can_switch(config, listed):
         kept |= {"averaging.interval", "averaging.bits"}  # a founding with cuts refuses local steps
     plan = plan_run(
         config, listed, tokens, measured, kept, given, in_bf16, fastest=fastest, notify=notify, fewest_replicas=replicas

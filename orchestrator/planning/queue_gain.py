@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import combinations, pairwise
+from itertools import pairwise
 
+from actors.interface.config import MeshSettings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.lab_jobs import notice_for
 from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import PlannedParticipant, time_shares
 from orchestrator.planning.majorities.switch_times import AGREEING_S
-from orchestrator.planning.majority_cuts import MOST_LABS, MajorityCut, MajorityCuts, majority_cuts, share_lines
+from orchestrator.planning.majority_cuts import MajorityCut, MajorityCuts, majority_cuts, share_lines, unmet_need
 from orchestrator.planning.offers import DeclaredOffer, with_planned_microbatches
+from orchestrator.planning.presences import Presences, drawn_presences
 from orchestrator.planning.run_plan import TOLERANCE, RunPlan
-from sharding.codecs.formats import codec_method
-
-JOB_HOURS = 12
-"""The labs' jobs are assumed to last this long."""
 
 
 @dataclass(frozen=True)
@@ -57,21 +55,26 @@ class Switching:
     """See `MajorityCuts`."""
 
 
+def _boxes(machines: Sequence[PlannedParticipant]) -> dict[str, int]:
+    firsts = {site: machines[site[0]] for site in sites_of(machines)}
+    return {first.site.name if first.site else first.name: len(site) for site, first in firsts.items()}
+
+
 def can_switch(config: RunConfig, machines: Sequence[PlannedParticipant]) -> bool:
-    """Whether a founding would accept `layout.majority_cuts` for these labs."""
-    has_one_box_each = len(sites_of(machines)) == len(machines)
-    method = codec_method(config.codec.name)
-    # Only a codec that rounds each value by itself keeps nothing at a boundary, so that the boundaries can move.
-    is_plain = (method.sends_all_values or method.has_code_types) and not config.codec.overrides
-    is_exact = not (config.averaging.has_local_steps or config.model.is_pretrained)
-    are_suitable = has_one_box_each and 3 <= len(machines) <= MOST_LABS
-    return are_suitable and is_plain and is_exact and not config.serve.after_training
+    """Whether a founding would accept `layout.majority_cuts` for these labs, if they ask for no replicas."""
+    return not unmet_need(replace(config, layout=replace(config.layout, replicas=1)), _boxes(machines))
+
+
+def lack_for_cuts(plan: RunPlan) -> str:
+    """Return why a founding would make no cuts; empty if it would. It does so even if replicas are faster."""
+    replicas = min(plan.config.layout.replicas, plan.best.layout.replicas)
+    config = replace(plan.chosen, layout=replace(plan.chosen.layout, replicas=replicas))
+    return unmet_need(config, _boxes(plan.participants))
 
 
 def has_cuts(plan: RunPlan) -> bool:
-    """Whether the labs ask for cuts, and a founding would make them. It does so even if replicas are faster."""
-    accepts_one_replica = 1 in (plan.config.layout.replicas, plan.best.layout.replicas)
-    return plan.config.layout.majority_cuts and accepts_one_replica and can_switch(plan.chosen, plan.participants)
+    """Whether the labs ask for cuts, and a founding would make them."""
+    return plan.config.layout.majority_cuts and not lack_for_cuts(plan)
 
 
 def planned_cuts(plan: RunPlan) -> MajorityCuts:
@@ -102,9 +105,10 @@ def switching(plan: RunPlan) -> Switching:
     if abs(best_s / together_s - 1) > TOLERANCE:
         first = cuts.cuts[0]
         first_cut = FirstCut(len(first.labs), first.step_s, first.token_factor, best_s / together_s)
-    in_use = [(cut, chance) for labs, chance in _presences(shares) if (cut := cuts.cut_for(labs))]
+    presences = presences_with_cuts(cuts, shares, plan.config.mesh, notice_s)
+    in_use = [(cut, chance) for labs, chance in presences.shares.items() if (cut := cuts.cut_for(labs))]
     return Switching(
-        speed=(together_s if first_cut else best_s) * steps_per_s(cuts, shares, notice_s),
+        speed=(together_s if first_cut else best_s) * steps_per_s(cuts, presences),
         aligned_speed=together_s * aligned_steps_per_s(cuts, shares),
         training_share=sum(chance for _, chance in in_use),
         line_share=sum(chance for cut, chance in in_use if cut.waits_for_lines),
@@ -126,18 +130,24 @@ def aligned_steps_per_s(cuts: MajorityCuts, shares: Mapping[str, float]) -> floa
     return speed
 
 
-def steps_per_s(cuts: MajorityCuts, shares: Mapping[str, float], notice_s: float) -> float:
-    """Return the mean speed of the labs that are present, less what each job's start and end cost."""
-    job_s = 3600 * JOB_HOURS
-    # A job has gone once it is signalled. A lab that always has its cards has no jobs.
-    present = {lab: share if share == 1 else share * (1 - notice_s / job_s) for lab, share in shares.items()}
-    speed = sum(chance / cut.cost_s for labs, chance in _presences(present) if (cut := cuts.cut_for(labs)))
-    for lab in (lab for lab, share in shares.items() if share < 1):
-        for others, chance in _presences({other: share for other, share in present.items() if other != lab}):
-            without = cuts.cut_for(others)
-            with_lab = cuts.cut_for({lab, *others})
-            if with_lab is not without:
-                speed -= shares[lab] / job_s * chance * (_lost(without, with_lab) + _lost(with_lab, without))
+def presences_with_cuts(
+    cuts: MajorityCuts, shares: Mapping[str, float], mesh: MeshSettings, notice_s: float
+) -> Presences[str]:
+    """Return which labs are present if those of the fastest possible cut train, and the others wait."""
+
+    def working(labs: frozenset[str]) -> frozenset[str]:
+        cut = cuts.cut_for(labs)
+        return cut.labs if cut else frozenset()
+
+    return drawn_presences(shares, mesh, working, notice_s)
+
+
+def steps_per_s(cuts: MajorityCuts, presences: Presences[str]) -> float:
+    """Return the mean speed of the labs that are present, less what each change of the cut costs."""
+    speed = sum(chance / cut.cost_s for labs, chance in presences.shares.items() if (cut := cuts.cut_for(labs)))
+    for (before, after), rate in presences.changes.items():
+        if cuts.cut_for(before) is not cuts.cut_for(after):
+            speed -= rate * _lost(cuts.cut_for(before), cuts.cut_for(after))
     return max(0.0, speed)
 
 
@@ -147,10 +157,3 @@ def _lost(before: MajorityCut | None, after: MajorityCut | None) -> float:
     if after is not None:
         lost += ((before.save_s if before else 0.0) + AGREEING_S + after.fetch_s + after.start_s) / after.cost_s
     return lost
-
-
-def _presences(shares: Mapping[str, float]) -> Iterator[tuple[tuple[str, ...], float]]:
-    """Yield each set of labs, with the share of the time in which just these are present."""
-    for size in range(len(shares) + 1):
-        for labs in combinations(shares, size):
-            yield labs, math.prod(share if lab in labs else 1 - share for lab, share in shares.items())

@@ -12,7 +12,7 @@ from benchmarks.labs.schedulers import DrawnQueue, TracedQueue, read_trace
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.majority_cuts import MajorityCut, MajorityCuts
-from orchestrator.planning.queue_gain import steps_per_s
+from orchestrator.planning.queue_gain import presences_with_cuts, steps_per_s
 
 HOUR_S = 3600
 NOTICE_S = 300
@@ -52,7 +52,8 @@ def drawn(days, killed_share=0.0, cuts=CUTS):
 def test_labs_with_queues_are_as_fast_as_planned_and_lose_steps_only_to_kills():
     days = 100
     outcome = drawn(days)
-    planned = steps_per_s(CUTS, dict.fromkeys("abcd", 0.7), NOTICE_S) * days * 24 * HOUR_S
+    presences = presences_with_cuts(CUTS, dict.fromkeys("abcd", 0.7), CONFIG.mesh, NOTICE_S)
+    planned = steps_per_s(CUTS, presences) * days * 24 * HOUR_S
     assert outcome.learned == pytest.approx(planned, rel=0.06) and outcome.lost_steps == 0
     assert drawn(10, killed_share=0.5).lost_steps > 0
 

@@ -22,6 +22,7 @@ from checkpoint.sealing.requests import KeyRequest, withdraw
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.host_record import hosted_here
 from orchestrator.club.job_end import check_newest_is_final
+from orchestrator.club.log.run_rules import training_timeline
 from orchestrator.club.operate.host_stop import _club_with_cuts, stop_labs
 from orchestrator.club.operate.stored_status import stored_status
 from orchestrator.club.people.setting_requests import SettingRequests
@@ -112,6 +113,27 @@ def test_the_next_cut_keeps_a_skip_that_no_checkpoint_has_the_usual_loss_and_the
         log = player.world.trace.text()
     # The second half of the garbage is a spike in the first step of the new cut, which may not skip again.
     assert log.count("LossSpiked") == 1 and "SpikeTrained" in log.rpartition("go on from step 10")[2]
+
+
+def test_the_same_line_is_one_request_and_a_grant_stays_the_same_across_a_switch() -> None:
+    def typed(lab: str) -> tuple[str, int, int]:
+        def command() -> tuple[str, int, int]:
+            club = exchange_mail(club_named(CLUB), world.system.network)
+            requests = SettingRequests(club)
+            intention, _ = requests.ask(requests.checked({"optimizer.lr": 0.03}))
+            send_mail(club, lambda line: None, world.system.network)
+            return intention.code, requests.log.missing(intention), training_timeline(club.notice)
+
+        return on_login_node(world, world.machines[lab], command)
+
+    with begun(Steered(22, steps=50)) as player:
+        world = player.world
+        player.play_until(lambda: player.step >= 4)
+        code, missing, training = typed("south")
+        player.strike(Strike("north", 0, away_s=FOR_GOOD_S))
+        player.play_until(lambda: len(player.trained) == 2 and player.step >= 7)
+        assert newest_run(player).checkpoint.first_timeline > training
+        assert (missing, typed("west"), typed("east")) == (2, (code, 1, training), (code, 0, training))
 
 
 def test_further_steps_count_from_where_they_were_decided_although_the_next_cut_begins_earlier() -> None:

@@ -119,6 +119,6 @@ def _join_in_job(options: argparse.Namespace, arguments: Sequence[str], console:
         _, others = parser.parse_known_args(others)
 
     def join() -> int:
-        return take_seats(others, claim_tickets(tickets, correct_variables(console.print)))
+        return take_seats(others, claim_tickets(tickets, correct_variables(console.print)), console.print)
 
     return with_requeue(join, lambda: True, console.print)

@@ -131,7 +131,7 @@ def _host_in_job(options: argparse.Namespace, arguments: Sequence[str], console:
                 "If this job is requeued on another node, the members may not find it. Name a --relay for that."
             )
         # Also on one node, because a preemption's GraceTime begins with a signal to the job's steps only.
-        return take_seats(arguments, [], hosts=True)
+        return take_seats(arguments, [], console.print, hosts=True)
 
     return with_requeue(host, lambda: True, console.print)
 

@@ -12,8 +12,10 @@ from actors.interface.config import MeshConfig
 from actors.participant.storage.state_dir import DECLARED_BOX, NOTICE, joined_folders
 from actors.shards.memory_fit import FreeMemory, free_memory
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.formats.labs import AUTOMATIC, LabsPlan, SeatPlan
 from orchestrator.club.formats.notice import Notice
+from orchestrator.club.log.head import stored_head
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.declared import declared_plan
 from orchestrator.planning.machines.box import DEGREES, Box, Degrees
@@ -21,6 +23,7 @@ from orchestrator.planning.offers import Cut, DeclaredOffer, Offer, are_labs
 from orchestrator.planning.text.labs import gain_lines
 from orchestrator.run.local.join_lock import running_join, why_waiting
 from orchestrator.run.slurm.idle_watch import IdleState
+from sharding.local_config import LocalConfig
 from sharding.plan.tensor_split import check_tensor_parallel
 
 LEAST_MEMORY = 0.8
@@ -101,7 +104,7 @@ def seated(
     if seat.on_gpu and local.wants_cards:
         has_own_ranks = "tensor_parallel" in chosen or "data_parallel" in chosen
         needed = local.world_size if has_own_ranks else seat.degrees.cards
-        cards = _usable_cards(config, seat, name, needed, measure())
+        cards = _usable_cards(config, seat, name, needed, measure(), local)
     else:
         cards = max(seat.cards, local.world_size)
 
@@ -119,7 +122,44 @@ def seated(
     return replace(config, local=degrees.applied_to(local))
 
 
-def _usable_cards(config: RunConfig, seat: SeatPlan, name: str, needed: int, free: FreeMemory) -> int:
+def with_seat_devices(
+    own: RunConfig, folder: Path, given: Collection[str], measure: Callable[[], FreeMemory]
+) -> RunConfig:
+    """Return a lab's settings with the devices of its largest seat in any cut, for the check before it is present.
+
+    The arguments are those of `seated`. A lab that knows no seat yet keeps its settings. Raises ConfigError if a job
+    does not fit one of its approved cuts, since the others would otherwise switch to that in vain.
+    """
+    club = ClubFolder.at(folder)
+    if club is None or club.notice.labs is None:
+        return own
+    head = stored_head(folder)
+    plan = (head.state.labs if head is not None else None) or club.notice.labs
+    all_seats = (plan.seats, *(cut.seats for cut in plan.cuts))
+    seats = [seats[folder.name] for seats in all_seats if folder.name in seats]
+    if not seats or not own.local.wants_cards:
+        return own
+    seat = max(seats, key=lambda seat: seat.degrees.cards)
+    if not seat.on_gpu:
+        return own if "local.device" in given else replace(own, local=replace(own.local, device="cpu"))
+    free = measure()
+    chosen = chosen_degrees(given)
+    has_own_ranks = "tensor_parallel" in chosen or "data_parallel" in chosen
+    if plan.cuts and club.notice.in_training is not None:
+        needed = own.local.world_size if has_own_ranks else seat.degrees.cards
+        _usable_cards(as_noticed(RunConfig(), club.notice), seat, folder.name, needed, free, own.local)
+    if {"tensor_parallel", "data_parallel"}.issubset(chosen) or not free.gpus:
+        return own
+    cards = len(free.gpus)  # `seated` uses all that the job has
+    offload = own.local.offload if "offload" in chosen else seat.degrees.offload
+    threads = max(1, own.local.threads * own.local.world_size // cards)
+    local = replace(own.local, tensor_parallel=1, data_parallel=cards, offload=offload, threads=threads)
+    return replace(own, local=local)
+
+
+def _usable_cards(
+    config: RunConfig, seat: SeatPlan, name: str, needed: int, free: FreeMemory, local: LocalConfig
+) -> int:
     """Return how many cards the job has. Raises ConfigError if they are too few or too small."""
     if len(free.gpus) < needed:
         raise ConfigError(
@@ -128,7 +168,7 @@ def _usable_cards(config: RunConfig, seat: SeatPlan, name: str, needed: int, fre
             + _with_fewer(config, seat, free)
         )
     least = min(free.gpus)
-    if least < LEAST_MEMORY * seat.card_bytes and not config.local.ignore_memory_estimate:
+    if least < LEAST_MEMORY * seat.card_bytes and not local.ignore_memory_estimate:
         raise ConfigError(
             f"The seat {name} was cut for GPUs with {seat.card_bytes / 2**30:.0f} GiB, but one here has only "
             f"{least / 2**30:.0f} GiB free: ask for the GPUs that you have declared."

@@ -27,7 +27,10 @@ from orchestrator.migrations.setting_names import RETIRED
 from orchestrator.run.joining.last_join import last_join
 
 SOURCES = {"data.source", "data.mix"}
-OF_A_LAB = ("local.", "limits.", "mesh.proxy", "data.source", "data.mix", "data.validation", "data.tokenizer")
+OF_A_LAB = (
+    *("local.", "limits.", "mesh.proxy", "mesh.max_idle_s"),
+    *("data.source", "data.mix", "data.validation", "data.tokenizer"),
+)
 """The host's settings that its further boxes get, too."""
 _SETTINGS = TypeAdapter(dict[str, Any])
 

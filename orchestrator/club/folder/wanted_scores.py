@@ -22,7 +22,7 @@ FEWEST_TOKENS = 1_000_000
 
 
 def standing_grant(folder: Path, run: int) -> Grant:
-    """Return a member's grant for the run with this first timeline. Only its machine's key gives the nonce."""
+    """Return a member's grant for a `training_timeline`. Only its machine's key gives the nonce."""
     secret = Identity.load_or_create(folder / folder.name).sign(f"tessera/evaluations/1\n{run}".encode())
     return Grant("", "", 0, "", 0, blake3(secret).digest(16))
 
@@ -32,15 +32,14 @@ class WantedScores:
     """The budget that a member asks for."""
 
     run: int
-    """The first timeline of the run."""
+    """See `training_timeline`."""
     grant: str
     """The id of its standing grant."""
     tokens: int
 
     @staticmethod
-    def of(config: RunConfig) -> WantedScores:
+    def of(config: RunConfig, run: int) -> WantedScores:
         """Return the largest budget that does not endanger the head of a resolved config's model."""
-        run = config.checkpoint.first_timeline
         tokens = int(LARGEST_SHARE * config.model.vocab_size * config.model.hidden_size)
         return WantedScores(run, standing_grant(config.site.folder, run).id, max(tokens, FEWEST_TOKENS))
 
@@ -57,9 +56,9 @@ class WantedScores:
             with atomic_write(folder / WANTED) as file:
                 file.write(_WANTED.dump_json(self))
 
-    def is_granted(self, folder: Path) -> bool:
-        """Whether the member's log has a budget for the grant, of whatever size."""
-        return self.grant in Agreed.read(folder, self.run).scores
+    def is_granted(self, folder: Path, first_timeline: int) -> bool:
+        """Whether the member's log has a budget for the grant, of whatever size, given the timeline of its run."""
+        return self.grant in Agreed.read(folder, first_timeline).scores
 
 
 _WANTED = TypeAdapter(WantedScores)

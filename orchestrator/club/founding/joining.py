@@ -44,7 +44,7 @@ from orchestrator.club.log.head import current_notice
 from orchestrator.club.people.governance import Question, ask
 from orchestrator.club.succession import is_succeeded, own_ticket
 from orchestrator.club.switching.cut_text import cut_lines
-from orchestrator.club.switching.cuts import has_cuts
+from orchestrator.club.switching.cuts import has_cuts, job_notice_s
 from orchestrator.club.system import SYSTEM, System
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import plain_values
@@ -52,7 +52,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.config.sources import from_arguments, with_whole_values
 from orchestrator.config.tickets import Ticket
 from orchestrator.environment.output.standard_streams import can_ask
-from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
+from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.local.join_lock import only_join, running_join
@@ -355,7 +355,7 @@ def job_lines(notice: Notice, boxes: Sequence[str], action: str) -> Iterator[str
         words.append(f"--gpus-per-node={cards}")
     if cards > 1:  # the script's own requests suit one card
         words += [f"--cpus-per-task={CORES_A_CARD * cards}", "--mem=0"]
-    if (notice_s := notice_for(max((cut.save_s for cut in notice.labs.cuts), default=0.0))) > SHIPPED_NOTICE_S:
+    if (notice_s := job_notice_s(notice)) > SHIPPED_NOTICE_S:
         words.append(f"--signal=B:USR1@{notice_s}")  # the others go on from the checkpoint that this time allows
     if not Path(SCRIPT).exists():
         yield "tessera init"

@@ -19,15 +19,12 @@ from orchestrator.club.switching.cuts import labs_of, with_layout
 from orchestrator.club.versions.starts import Gathering
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.tickets import Ticket
-from orchestrator.planning.majority_cuts import MOST_LABS, MajorityCut, MajorityCuts, majority_cuts, share_lines
+from orchestrator.planning.majority_cuts import MajorityCut, MajorityCuts, majority_cuts, share_lines, unmet_need
 from orchestrator.planning.offers import DeclaredOffer, Shortfall, chosen_cut
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.telemetry.incidents.incident import names
 from sharding.plan.layer_shares import LayerShares
 
-_FEWEST_LABS = 3
-_CODECS = ("dense", "quantized")
-"""They keep nothing at a boundary, so the boundaries can move."""
 _LEAVE_IT_OUT = "Set layout.majority_cuts=false to train with one cut."
 
 
@@ -87,18 +84,11 @@ def _check_switchable(config: RunConfig, training: Training, declared: Sequence[
 
 def lacking_for_cuts(config: RunConfig, training: Training, boxes: Mapping[str, int]) -> str:
     """Return what labs with these numbers of boxes lack to change their cut; an empty text if nothing."""
-    crowded = [lab for lab, count in boxes.items() if count > 1]
-    needs = {
-        f"one node for each lab, unlike {names(crowded) if crowded else ''}": not crowded,
-        f"{_FEWEST_LABS} to {MOST_LABS} labs": _FEWEST_LABS <= len(boxes) <= MOST_LABS,
-        "layout.replicas=1": config.layout.replicas == 1,
-        "averaging.interval=1": config.averaging.interval == 1,
-        "codec.name=dense or quantized": config.codec.name in _CODECS and not config.codec.overrides,
-        "checkpoints on the labs' disks, without checkpoint.url": bool(config.checkpoint.keepers),
-        "serve.after_training=false": not config.serve.after_training,
-        "a --relay": bool(training.relays),
-    }
-    return next((need for need, is_met in needs.items() if not is_met), "")
+    if need := unmet_need(config, boxes):
+        return need
+    if not config.checkpoint.keepers:
+        return "checkpoints on the labs' disks, without checkpoint.url"
+    return "" if training.relays else "a --relay"
 
 
 def fewest_keepers(labs: int) -> int:

@@ -275,11 +275,11 @@ class SetSettings:
     """A training run gets other settings, as with `tessera set`."""
 
     run: int
-    """The first timeline of the run, which no other run of the club has."""
+    """See `run_rules.training_timeline`."""
     settings: str
     """See `sharding.plan.steering.Change`."""
     follows: int
-    """How many changes the trustees had agreed on when it was asked for."""
+    """How many of the agreed changes its asker has taken into account. No later one may have the same settings."""
     kind: Literal["set"] = "set"
 
 
@@ -288,7 +288,7 @@ class AllowScores:
     """A member may have scores of any commit of a training run, to evaluate it."""
 
     run: int
-    """The first timeline of the run."""
+    """See `run_rules.training_timeline`."""
     name: str
     grant: str
     """The id of the member's standing grant, whose nonce only that member knows."""
@@ -317,6 +317,11 @@ class Intention:
     def digest(self) -> str:
         """Stands for it in signatures."""
         return blake3(_INTENTION.dump_json(self)).hexdigest(16)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether it belongs to all who ask for it, so that each of them can withdraw only their own words."""
+        return not self.asker and isinstance(self.changes[0], SetSettings)
 
     @property
     def code(self) -> str:

@@ -40,13 +40,27 @@ def open_requests(state: ClubState, messages: Sequence[Message]) -> list[Request
         if isinstance(one, Statement) and one.intention.after in (None, state.entry):
             intentions[one.intention.digest] = one.intention
             signatures.setdefault(one.intention.digest, []).append(one.signature)
-    found = (
-        Request(one, tuple(sorted(set(counting(state, one, signatures[digest]))))) for digest, one in intentions.items()
-    )
+    found = []
+    for digest, intention in intentions.items():
+        valid = sorted(set(counting(state, intention, signatures[digest])))
+        found.append(Request(intention, tuple(_not_withdrawn(valid) if intention.is_shared else valid)))
     return sorted(
         (one for one in found if one.signatures),
         key=lambda one: (min(x.entry for x in one.signatures), one.intention.digest),
     )
+
+
+def _not_withdrawn(signatures: Sequence[Signature]) -> list[Signature]:
+    """Return the words on a shared request that their signers stand by; none once all its askers have withdrawn.
+
+    The log does not settle that. An entry could leave out the other askers, which would give each member a veto.
+    """
+    withdrawals = [one for one in signatures if one.word is Word.WITHDRAWS]
+    withdrawn_at = {one.signer: one.entry for one in sorted(withdrawals)}
+    standing = [one for one in signatures if one.entry > withdrawn_at.get(one.signer, -1)]
+    if withdrawals and all(one.word is not Word.ASKS for one in standing):
+        return []
+    return [*standing, *withdrawals]
 
 
 class ClubLog:
@@ -120,6 +134,27 @@ class ClubLog:
         if not self.request(intention).has_word(self.identity.peer_id, Word.ASKS):
             self.say(intention, Word.ASKS)
         self.answer(intention, Word.AGREES)
+
+    def own_requests(self) -> list[Intention]:
+        """Return what this machine has asked for, and can still withdraw."""
+        machine = self.identity.peer_id
+        return [
+            one.intention
+            for one in self.waiting()
+            if one.intention.asker == machine or (one.intention.is_shared and one.has_word(machine, Word.ASKS))
+        ]
+
+    def withdraw(self, intention: Intention) -> None:
+        """Take back one of `own_requests`. A shared one stays open for its other askers, without this consent."""
+        self.say(intention, Word.WITHDRAWS)
+        for key in self.own_keys(intention) if intention.is_shared else ():
+            self.say(intention, Word.WITHDRAWS, key)
+
+    def has_just_withdrawn(self, intention: Intention) -> bool:
+        """Whether this machine has done so since the last entry, so that it cannot ask for the same before the next."""
+        word = Word.WITHDRAWS, self.state.entry, self.identity.peer_id
+        said = (one.signature for one in self.messages if isinstance(one, Statement) and one.intention == intention)
+        return any((one.word, one.entry, one.signer) == word for one in said)
 
     def answer(self, intention: Intention, word: Word) -> None:
         """Agree or refuse, with each of `own_keys` that has not said so."""

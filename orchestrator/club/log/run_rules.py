@@ -3,17 +3,31 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
 from actors.steps.consensus.membership_messages import MAX_CHANGES, MAX_SETTINGS_BYTES
+from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.changes import AllowScores, Intention, SetSettings
 from orchestrator.club.log.state import ClubState
 from sharding.plan.steering import GO_BACK, MIX, STEERABLE
 
 MAX_EVALUATORS = 64
 ALREADY_AGREED = "The trustees have agreed on this change already."
+
+
+def training_timeline(notice: Notice) -> int:
+    """Return the number by which requests and grants name a training. Among labs, it outlasts a change of the cut."""
+    if notice.in_training is None or notice.labs is None:
+        return notice.first_timeline
+    return notice.in_training.first_timeline
+
+
+def change_of(state: ClubState, values: Mapping[str, Any]) -> SetSettings:
+    """Return the change to these values. It is the same for all who know the last change of the same settings."""
+    related = (at for at, earlier in enumerate(state.settings, 1) if values.keys() & values_of(earlier).keys())
+    return SetSettings(training_timeline(state.notice), json.dumps(values, sort_keys=True), max(related, default=0))
 
 
 def why_not_set(state: ClubState, change: SetSettings) -> str:
@@ -82,8 +96,6 @@ def _why_not_for_run(state: ClubState, run: int) -> str:
     if state.is_ordered_by_host:
         return "This club's trustees are no members of it, so they cannot be asked from within."
     notice = state.notice
-    has_cuts = notice.labs is not None and bool(notice.labs.cuts)  # a request outlasts a change of the cut
-    first = notice.in_training.first_timeline if notice.in_training and has_cuts else notice.first_timeline
-    if notice.in_training is None or not first <= run <= notice.first_timeline:
+    if notice.in_training is None or not training_timeline(notice) <= run <= notice.first_timeline:
         return "The training run that it is for has ended."
     return ""

@@ -14,6 +14,7 @@ from typing import Any
 
 from rich.console import Console
 
+from actors.participant.storage.state_dir import joined_folder
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import FILE as HOST_RECORD
 from orchestrator.club.folder.progress_note import ProgressNote
@@ -21,11 +22,13 @@ from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import last_decision, standing_of
 from orchestrator.club.founding.declarations import lab_of
 from orchestrator.club.founding.joining import job_lines
+from orchestrator.club.job_end import fetch_held_mail
 from orchestrator.club.people.consents import open_questions
 from orchestrator.club.switching.cuts import approved_plan
 from orchestrator.club.switching.last_labs import missed_end
 from orchestrator.club.switching.status import status_lines
 from orchestrator.club.switching.stopping import StopWatch, stops_by_mail
+from orchestrator.club.system import SYSTEM
 from orchestrator.environment.output.files import plain
 from orchestrator.environment.output.standard_streams import has_reader
 from orchestrator.run.local.join_lock import present_joins
@@ -177,6 +180,9 @@ def show_stored_status(run_id: str, via: str, *, as_json: bool, watch: bool, con
     """Show what a member's folder knows of a club whose participant is out of reach; return whether there is one."""
     shown = None
     with contextlib.suppress(KeyboardInterrupt):
+        if (status := stored_status(run_id, via)) is not None and status.phase == _RESTING:
+            # The others may have finished the training, or stopped it, without this lab.
+            fetch_held_mail(joined_folder(status.run_id, status.observer), SYSTEM)
         while (status := stored_status(run_id, via)) is not None:
             if as_json:
                 sys.stdout.write(json.dumps(status.as_json(), indent=None if watch else 1) + "\n")

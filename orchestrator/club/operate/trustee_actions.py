@@ -17,7 +17,7 @@ from orchestrator.club.folder.wanted_scores import standing_grant
 from orchestrator.club.formats.approval import approval_code
 from orchestrator.club.founding.joining import check_lab_corpus
 from orchestrator.club.log.changes import AllowScores, Intention
-from orchestrator.club.log.run_rules import why_not_allowed
+from orchestrator.club.log.run_rules import training_timeline, why_not_allowed
 from orchestrator.club.people.consents import open_questions
 from orchestrator.club.people.governance import Governance, Question, ask, request_lines, run_change_lines
 from orchestrator.club.people.setting_requests import SettingRequests
@@ -123,7 +123,7 @@ def grant_for_training(club_name: str, tokens: int, console: Console) -> int:
     club = exchange_mail(club_named(club_name))
     requests = SettingRequests(club)
     club_log = requests.log
-    run = club.notice.first_timeline
+    run = training_timeline(club.notice)
     change = AllowScores(run, club.folder.name, standing_grant(club.folder, run).id, tokens)
     if problem := why_not_allowed(club_log.state, change):
         raise ConfigError(problem)

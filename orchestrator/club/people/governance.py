@@ -206,7 +206,7 @@ class Governance:
         """Whether this person's word counts, is still needed, and has not been given."""
         request = self.log.request(intention)
         keys = [str(one.public) for one in self.log.own_keys(intention)]
-        is_silent = any(not request.has_word(key, Word.AGREES, Word.REFUSES) for key in keys)
+        is_silent = any(not request.has_word(key, Word.AGREES, Word.REFUSES, Word.WITHDRAWS) for key in keys)
         return is_silent and self.log.missing(intention) > 0
 
     def _question(self, code: str, lines: tuple[str, ...], intention: Intention) -> Question:
@@ -411,8 +411,8 @@ class Governance:
 
     def own_requests(self) -> list[Intention]:
         """Return what this machine has asked for, and can still withdraw."""
-        return [one.intention for one in self.log.waiting() if one.intention.asker == self.log.identity.peer_id]
+        return self.log.own_requests()
 
     def withdraw(self, intention: Intention) -> None:
         """Take back one of `own_requests`. If the trustees have just agreed, the log decides which came first."""
-        self.log.say(intention, Word.WITHDRAWS)
+        self.log.withdraw(intention)

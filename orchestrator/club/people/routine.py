@@ -66,7 +66,7 @@ def ask_to_serve(club: ClubFolder, club_log: ClubLog) -> ClubState | None:
 
 
 def _agree_to_equal_changes(club_log: ClubLog) -> None:
-    """People who type the same `tessera set` before they have heard of each other make two requests for one change."""
+    """A person who asks again for a change that she has just withdrawn makes a second request for it."""
     waiting = [one for one in club_log.waiting() if isinstance(one.intention.changes[0], log.SetSettings)]
     for agreed, other in permutations(waiting, 2):
         if agreed.intention.changes != other.intention.changes:
@@ -74,7 +74,7 @@ def _agree_to_equal_changes(club_log: ClubLog) -> None:
         for key in club_log.own_keys(agreed.intention):
             signer = str(key.public)
             has_agreed = agreed.has_word(signer, Word.AGREES) and not agreed.has_word(signer, Word.REFUSES)
-            if has_agreed and not club_log.request(other.intention).has_word(signer, Word.AGREES, Word.REFUSES):
+            if has_agreed and not club_log.request(other.intention).has_word(signer, *Word):
                 club_log.say(other.intention, Word.AGREES, key)
 
 

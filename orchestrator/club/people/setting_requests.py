@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -17,9 +16,9 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.folder.stored_state import last_decision
 from orchestrator.club.formats.notice import Notice
-from orchestrator.club.log.changes import Intention, SetSettings, Word
+from orchestrator.club.log.changes import Intention, SetSettings
 from orchestrator.club.log.club_log import ClubLog, Request
-from orchestrator.club.log.run_rules import commit_of, values_of, why_not_set
+from orchestrator.club.log.run_rules import change_of, commit_of, values_of, why_not_set
 from orchestrator.club.switching.cuts import approved_plan, can_load, is_possible
 from orchestrator.club.switching.going_back import leads_to_run
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -156,7 +155,7 @@ class SettingRequests:
             settings = self._checked_return(values)
         else:
             settings = checked_settings(self.config, self.steering, self.step, len(self._decision.members), values)
-        change = SetSettings(self._run, json.dumps(settings, sort_keys=True), len(self.log.state.settings))
+        change = change_of(self.log.state, settings)
         if any(due.settings == change.settings for due in self._due()[-1:]):
             raise ConfigError(
                 "The trustees have agreed on this change already. It applies from the run's next step on."
@@ -170,19 +169,22 @@ class SettingRequests:
 
         Returns the request, and this machine's earlier ones for the same settings, which are withdrawn.
         """
-        intention = Intention((change,), self.log.identity.peer_id)
+        intention = Intention((change,))  # without an asker, so that people who type it at once make one request
+        if self.log.has_just_withdrawn(intention):
+            intention = replace(intention, asker=self.log.identity.peer_id)
+        own = self.log.own_requests()
         replaced = []
         for request, other in self._open():
-            if replace(other, follows=change.follows) == change:
+            if other.settings == change.settings and not self.log.has_just_withdrawn(request.intention):
                 intention = request.intention
-            elif request.intention.asker == self.log.identity.peer_id and values_of(other).keys() & values_of(change):
+            elif request.intention in own and values_of(other).keys() & values_of(change):
                 replaced.append(request.intention)
         if not self.log.is_open(self.log.request(intention)):
             raise ConfigError(
                 "This request has just been withdrawn or refused. Ask again once the club has trained on."
             )
         for earlier in replaced:
-            self.log.say(earlier, Word.WITHDRAWS)
+            self.log.withdraw(earlier)
         self.log.ask(intention)
         return intention, replaced
 

@@ -31,6 +31,7 @@ from orchestrator.club.log.changes import CutAnew
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.switching.rule import CutSpeed
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
 from sharding.local_config import LocalOverride
 
 AWAITS_CUTS = "awaits.cuts"
@@ -54,6 +55,12 @@ def approved_plan(club: ClubFolder) -> LabsPlan | None:
 def labs_of(run: SignedCut | Notice) -> frozenset[str]:
     """Return the names of the labs that have a stage in a cut, or in the run of a notice."""
     return frozenset(FURTHER_MACHINE.sub("", founder.name) for founder in run.founders)
+
+
+def job_notice_s(notice: Notice) -> int:
+    """Return how long before its time limit a lab's job is signalled, if it was submitted as the founding says."""
+    cuts = notice.labs.cuts if notice.labs is not None else ()
+    return max(SHIPPED_NOTICE_S, notice_for(max((cut.save_s for cut in cuts), default=0.0)))
 
 
 def own_seats(notice: Notice, lab: str) -> list[Member]:

@@ -341,6 +341,8 @@ def _newest(informed: Mapping[str, Presence]) -> Saved | None:
     named = [one.checkpoint for one in informed.values() if one.checkpoint and one.timeline == timeline]
     if not named:
         return None
+    if named.count(named[0]) == len(named):
+        return named[0]
     newest = max(named)
     knowing = max(named, key=lambda saved: (saved.changes, saved))  # a lab outside the run knows none of its decisions
     return replace(knowing, timeline=newest.timeline, commit=newest.commit, manifest=newest.manifest)

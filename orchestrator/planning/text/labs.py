@@ -11,8 +11,8 @@ from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.layouts.state_times import DISK_BYTES_PER_S
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.machines.participant import USUAL_TIME_SHARE
-from orchestrator.planning.majority_cuts import MOST_LABS
-from orchestrator.planning.queue_gain import JOB_HOURS, Switching, can_switch
+from orchestrator.planning.presences import JOB_HOURS
+from orchestrator.planning.queue_gain import Switching, can_switch, lack_for_cuts
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.text.open_run import days_text
 from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_settings
@@ -37,7 +37,7 @@ def labs_rows(plan: RunPlan, outlook: LabsOutlook) -> Iterator[tuple[str, str]]:
         yield "Gain", _queues(plan, queues)
         yield "Without queues", _gain(outlook)
     if plan.config.layout.majority_cuts:
-        yield "Cuts", _cuts(outlook.switching)
+        yield "Cuts", _cuts(plan, outlook.switching)
     yield "Together", _together(plan, outlook)
     if outlook.jobs is not None:
         yield "Jobs", _jobs(outlook.jobs)
@@ -120,6 +120,8 @@ def _reasons(plan: RunPlan, queues: Queues) -> Iterator[str]:
     elif queues.overlap < _MOSTLY:
         has_choice = not plan.config.layout.majority_cuts and can_switch(plan.chosen, plan.participants)
         yield "the run waits for absent labs" + " (see layout.majority_cuts)" * has_choice
+    if queues.overlap < _MOSTLY and (max_idle_s := plan.config.mesh.max_idle_s):
+        yield f"a job that has waited for {duration(max_idle_s)} goes back into its queue (mesh.max_idle_s)"
     cuts_wait = queues.switching is not None and 2 * queues.switching.line_share > queues.switching.training_share
     if cuts_wait or speed_limit(plan.best).kind is LimitKind.LINK:
         yield "the bandwidth is too low for these GPUs"
@@ -128,12 +130,11 @@ def _reasons(plan: RunPlan, queues: Queues) -> Iterator[str]:
         yield f"the GPUs of one lab are {max(speeds) / min(speeds):.1f} times as fast as those of another"
 
 
-def _cuts(switching: Switching | None) -> str:
+def _cuts(plan: RunPlan, switching: Switching | None) -> str:
     if switching is None:
         return (
-            f"The gain does not count layout.majority_cuts. That needs 3 to {MOST_LABS} labs with one node each, exact "
-            "steps without replicas, the codec dense or quantized, and serve.after_training=false. Found the club "
-            "with layout.majority_cuts=false."
+            f"The gain does not count layout.majority_cuts, which needs {lack_for_cuts(plan)}. Otherwise found the "
+            "club with layout.majority_cuts=false."
         )
     if not switching.cuts:
         return " ".join(switching.shares)

@@ -15,10 +15,11 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from itertools import chain
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from rich.console import Console
@@ -40,6 +41,10 @@ SHORT = ("two stages", "check of work", "serving")
 FULL = (*SHORT, "LoRA on 4 bits", "local steps", "Muon and compression", "open run", "open run's plan", "speed")
 TIMEOUT_S = 300.0
 REPORT = Path("tessera-device.json")
+
+
+class DeviceError(ConfigError):
+    """A GPU of this machine, or the bus between them, does not work. Another node of a cluster may."""
 
 
 def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
@@ -108,20 +113,21 @@ def _reported(result: TrialResult) -> dict[str, object]:
 
 
 def check_own_devices(config: RunConfig, console: Console) -> None:
-    """Run the short form on each GPU that will compute, and try their bus. Raises ConfigError if one is unusable.
+    """Run the short form on each GPU that will compute, and try their bus. Raises DeviceError if one is unusable.
 
     Any other error is only a warning: it may pass, as when a game fills the card, and in a run it harms nobody else.
     """
     local = config.local
     if local.device != "mps" and not (local.wants_cards and may_have_cards()):
         return
-    console.print("Comparing this machine's GPU with its CPU ...")
-    for card in range(local.world_size):
-        results = list(results_of(local, (*SHORT, *["LoRA on 4 bits"] * (config.model.frozen == "nf4")), card))
+    cards = local.world_size
+    console.print(f"Comparing this machine's {'GPU' if cards == 1 else f'{cards} GPUs'} with its CPU ...")
+    names = (*SHORT, *["LoRA on 4 bits"] * (config.model.frozen == "nf4"))
+    for results in results_of_each(local, names, cards):
         if unusable := next((one.unusable for one in results if one.unusable), ""):
-            raise ConfigError(f"This machine does not take part, because {unusable}.")
+            raise DeviceError(f"This machine does not take part, because {unusable}.")
         if wrong := next((one for one in results if one.wrong), None):
-            raise ConfigError(
+            raise DeviceError(
                 f"This machine's GPU computes wrongly ({wrong.name}, {wrong}), so it does not take part: run "
                 "`tessera doctor --device` for a report, or add local.device=cpu."
             )
@@ -145,7 +151,7 @@ def _check_own_bus(cards: int, console: Console) -> None:
             "command has therefore set"
         )
     elif bus.is_broken:
-        raise ConfigError(
+        raise DeviceError(
             f"This machine does not take part, because {bus.problem}. Use one GPU, with local.data_parallel=1 and "
             "local.tensor_parallel=1."
         )
@@ -156,8 +162,21 @@ def _check_own_bus(cards: int, console: Console) -> None:
     console.print(f"Warning (devices): {text}.")
 
 
-def results_of(local: LocalConfig, names: Sequence[str], card: int = 0) -> Iterator[TrialResult]:
-    """Yield the results of these trials on a device. After a crash or at the deadline, a failed one is the last."""
+def results_of(local: LocalConfig, names: Sequence[str]) -> Iterator[TrialResult]:
+    """Yield the results of these trials on the first device. After a crash or at the deadline, a failed one is last."""
+    with _running_trials(local, names, 0) as results:
+        yield from results
+
+
+def results_of_each(local: LocalConfig, names: Sequence[str], cards: int) -> list[list[TrialResult]]:
+    """Return the same for each of the first GPUs. They are tried side by side, so eight take no longer than one."""
+    with ExitStack() as stack:
+        running = [stack.enter_context(_running_trials(local, names, card)) for card in range(cards)]
+        return [list(results) for results in running]
+
+
+@contextmanager
+def _running_trials(local: LocalConfig, names: Sequence[str], card: int) -> Iterator[Iterator[TrialResult]]:
     context = multiprocessing.get_context("spawn")
     deadline = time.monotonic() + TIMEOUT_S
     # A card that torch cannot use must fail, and not pass as a CPU.
@@ -174,16 +193,22 @@ def results_of(local: LocalConfig, names: Sequence[str], card: int = 0) -> Itera
             stack.callback(process.join)
             stack.callback(process.kill)
         writer.close()
-        for name in names:
-            if not results.poll(max(0.0, deadline - time.monotonic())):
-                yield TrialResult(name, error=f"there is no result after {TIMEOUT_S:.0f} s")
-                return
-            try:
-                yield results.recv()
-            except EOFError:
-                process.join(10)
-                yield TrialResult(name, error=f"its process has ended with code {process.exitcode}")
-                return
+        yield _received(results, names, process, deadline)
+
+
+def _received(
+    results: Connection, names: Sequence[str], process: BaseProcess, deadline: float
+) -> Iterator[TrialResult]:
+    for name in names:
+        if not results.poll(max(0.0, deadline - time.monotonic())):
+            yield TrialResult(name, error=f"there is no result after {TIMEOUT_S:.0f} s")
+            return
+        try:
+            yield results.recv()
+        except EOFError:
+            process.join(10)
+            yield TrialResult(name, error=f"its process has ended with code {process.exitcode}")
+            return
 
 
 def _replica(

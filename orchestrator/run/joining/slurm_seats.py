@@ -6,7 +6,8 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
@@ -14,6 +15,7 @@ from orchestrator.run.joining.ticket_file import without_secret
 from orchestrator.run.participants.secret_arguments import conceal, reveal
 from orchestrator.run.slurm.job import SlurmError, job_fields, node_count, on_each_node, without_options
 from orchestrator.run.slurm.requeue import is_preempted
+from orchestrator.run.slurm.retries import with_retries
 
 TICKETS = "TESSERA_SEAT_TICKETS"
 """The variable that carries the tickets to the nodes. Every user of a node could read them in an argument."""
@@ -21,15 +23,18 @@ HOSTS = "TESSERA_FIRST_SEAT_HOSTS"
 """The variable that is not empty if the job's first node is the host of a club, and the others its lab's boxes."""
 
 
-def take_seats(arguments: Sequence[str], tickets: Sequence[str], *, hosts: bool = False) -> int:
+def take_seats(
+    arguments: Sequence[str], tickets: Sequence[str], notify: Callable[[str], None], *, hosts: bool = False
+) -> int:
     """Take part until all seats have ended, and return the highest exit code. SIGTERM lets them leave.
 
     Args:
         arguments: of `tessera join`, without a ticket.
         tickets: one for each node; none with a public line, or for a lab that has declared its boxes.
+        notify: called with each line that the user should see.
         hosts: whether the arguments are those of `tessera host`, which the first node runs. The others join it.
 
-    Raises ConfigError.
+    Seats that fail are started again, as `with_retries` says. Raises ConfigError.
     """
     if tickets and len(tickets) < node_count():
         raise SlurmError(
@@ -41,6 +46,10 @@ def take_seats(arguments: Sequence[str], tickets: Sequence[str], *, hosts: bool 
     environment[TICKETS] = " ".join(tickets)
     environment[HOSTS] = "1" if hosts else ""
     environment["SLURM_LABELIO"] = "1"  # lines begin with their node's number
+    return with_retries(partial(_run_step, command, environment), notify)
+
+
+def _run_step(command: Sequence[str], environment: Mapping[str, str]) -> int:
     try:
         step = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=environment)
     except OSError as error:

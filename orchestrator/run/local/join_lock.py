@@ -106,11 +106,14 @@ def seat_here(run_id: str, name: str) -> str:
 
 
 def _starting_again(folder: Path) -> RunningJoin | None:
-    """Return a command that has left the run for a limit and replaces its process, which has no lock meanwhile."""
+    """Return a command that replaces its process, as for a switch or a limit. It has no lock meanwhile."""
     with contextlib.suppress(OSError, ValueError, psutil.Error):
-        process = (folder / LOCK).read_text().partition(" ")[0]
-        if (folder / LEFT_FOR_LIMIT).exists() and {"join", "host"} & set(psutil.Process(int(process)).cmdline()):
-            return RunningJoin(folder, process, "", _other_place(folder))
+        number = (folder / LOCK).read_text().partition(" ")[0]
+        process = psutil.Process(int(number))
+        place = Place.read(folder / PLACE)  # a command that ends deletes this note
+        is_holder = place is not None and place.host == Place.here().host and process.pid != os.getpid()
+        if is_holder and {"join", "host"} & set(process.cmdline()):
+            return RunningJoin(folder, number, "", _other_place(folder))
     return None
 
 

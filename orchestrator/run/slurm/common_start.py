@@ -7,6 +7,9 @@ compute without talking. Their clocks have to agree to well within the idle limi
 A common start only makes a job eligible. One that its queue has kept longer would find the others gone each time, so
 it stays until they are back. And nodes that a job gives back cost it another wait in its queue. So it keeps them for as
 long as the longest of its recent waits there: without that, labs whose queues take hours would hardly ever meet.
+
+Centres kill jobs whose GPUs are idle, commonly after two hours, and such a job is not requeued. So `mesh.max_idle_s`
+ends every wait, whatever that costs.
 """
 
 from __future__ import annotations
@@ -15,10 +18,14 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from actors.interface.config import MeshSettings
+
 MAX_FRUITLESS_STARTS = 24
 """After this many starts in a row without a step, a job stays out of the queue until its user releases it."""
 REMEMBERED_QUEUES = 5
 """A single wait in the queue says little about the next one, so a job goes by this many."""
+BUSY_S = 900.0
+"""A job counts as idle until it sees its first step, or until all labs have been there for this long."""
 
 
 @dataclass(frozen=True)
@@ -56,29 +63,35 @@ class IdleRule:
     """Decides for one attempt of a job. It has no clock, and does nothing further after `Requeue` or `Hold`.
 
     Args:
-        limit_s: `mesh.idle_limit_s`, above 0.
-        period_s: `mesh.common_start_s`.
+        mesh: has the limits, and the period of the common starts.
         queued_s: the time from the job's becoming eligible to its start.
         fruitless_starts: the attempts in a row before this one that have seen no step.
         recent_queues_s: the `queued_s` of the job's attempts so far, this one last.
+        idle_since: that of the rule before, if the attempt's command has started again.
     """
 
     def __init__(
         self,
-        limit_s: float,
-        period_s: float,
+        mesh: MeshSettings,
         *,
         queued_s: float = 0.0,
         fruitless_starts: int = 0,
         recent_queues_s: Sequence[float] = (),
+        idle_since: float = math.inf,
     ) -> None:
-        self._limit_s = limit_s
-        self._period_s = period_s
+        self.idle_since = idle_since
+        """The time since which the GPUs have done no work worth mentioning; infinite while they work."""
+        self._max_idle_s = mesh.max_idle_s or math.inf
+        self._limit_s = mesh.idle_limit_s or self._max_idle_s
+        self._period_s = mesh.common_start_s
         self._longest_queue_s = max(recent_queues_s[-REMEMBERED_QUEUES:], default=0.0)
-        self._is_late = queued_s > limit_s / 2
+        self._has_slow_queue = self._longest_queue_s > self._period_s
+        self._is_late = queued_s > self._limit_s / 2
         self._fruitless_starts = fruitless_starts + 1
         self._awaited = ""
         self._deadline = math.inf
+        self._complete_since = math.inf
+        self._has_stepped = False
         self._has_left = False
 
     def handle(self, now: float, awaited: str, *, has_stepped: bool = False) -> list[Effect]:
@@ -89,21 +102,31 @@ class IdleRule:
             awaited: says whose absence keeps the run from going on. Empty while all are there, also if they load.
             has_stepped: whether this attempt has seen a step committed.
         """
-        if has_stepped:
+        if has_stepped and not self._has_stepped:
+            self._has_stepped = True
             self._is_late = False
             self._fruitless_starts = 0
+            self.idle_since = math.inf
+        if now >= self._complete_since + BUSY_S:
+            self.idle_since = math.inf
+        self._complete_since = math.inf if awaited else min(self._complete_since, now)
         is_news = awaited != self._awaited
         self._awaited = awaited
         if self._has_left or not awaited:
             self._deadline = math.inf
             return []
+        if self._limit_s == math.inf:
+            return []
         if self._deadline == math.inf:
+            self.idle_since = min(self.idle_since, now)
             self._deadline = self._end_of_wait(now)
         if now < self._deadline:
             return [Wait(awaited, self._deadline)] if is_news else []
         self._has_left = True
         if self._fruitless_starts >= MAX_FRUITLESS_STARTS:
             return [Hold(awaited)]
+        if self._has_slow_queue:  # it would miss the common start anyway, and only come later
+            return [Requeue(awaited, now)]
         return [Requeue(awaited, next_common_start(now, self._period_s))]
 
     def _end_of_wait(self, since: float) -> float:
@@ -114,6 +137,12 @@ class IdleRule:
         end = since + max(self._limit_s, self._longest_queue_s)
         if self._is_late:
             end = max(end, next_common_start(since, self._period_s) + meeting_s)
+        latest = self.idle_since + self._max_idle_s
+        end = min(end, latest)
         # A job that left just before a common start might not be back for it.
         nearest = next_common_start(end + meeting_s / 2, self._period_s) - self._period_s
-        return max(end, nearest + meeting_s)
+        if nearest + meeting_s <= latest:
+            return max(end, nearest + meeting_s)
+        # It cannot stay for that meeting, so it leaves in time to return for it, if its queue allows that.
+        in_time = nearest - meeting_s / 2
+        return latest if self._has_slow_queue or in_time <= since else in_time

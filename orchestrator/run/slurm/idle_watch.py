@@ -10,22 +10,16 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from pathlib import Path
-
-from pydantic import TypeAdapter
 
 from actors.interface.config import MeshConfig
-from actors.participant.storage.state_dir import state_folder
-from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.ending.own_process import terminate_self
-from orchestrator.run.slurm.common_start import REMEMBERED_QUEUES, Effect, Hold, IdleRule, Requeue, Wait
-from orchestrator.run.slurm.job import SlurmError, begin_after, job_fields, job_id, job_name, requeue, restart_count
+from orchestrator.run.slurm import attempts
+from orchestrator.run.slurm.common_start import Effect, Hold, IdleRule, Requeue, Wait
+from orchestrator.run.slurm.job import SlurmError, begin_after, is_running, job_fields, job_id, job_name, requeue
 from orchestrator.run.slurm.waiting_jobs import note_wait
 
 POLL_S = 1.0
-_QUEUES = TypeAdapter(dict[int, float])
-"""The number of a job's attempt -> the seconds for which it was queued."""
 
 
 @dataclass(frozen=True)
@@ -78,22 +72,28 @@ class IdleWatch:
         """Whether its note says that the job keeps its nodes."""
         self._notify = notify
         self._rule: IdleRule | None = None
+        self._limits: tuple[float, ...] = ()
+        """The settings of which the rule was made."""
         self._name = job_id()
         self._has_stepped = False
 
     def poll(self, now: float, state: IdleState) -> None:
         """Act on what the job knows at a Unix time."""
-        if not state.mesh.idle_limit_s:
-            return
-        if self._rule is None:
+        limits = state.mesh.idle_limit_s, state.mesh.max_idle_s, state.mesh.common_start_s
+        if self._rule is None or limits != self._limits:
+            self._limits = limits
             self._rule = self._new_rule(state.mesh)
             note_wait(self._run_id, "")  # that of the attempt before
         if not state.awaited:
             self.close()
         if state.has_stepped and not self._has_stepped:
             self._has_stepped = True
-            _count_from_here()
-        for effect in self._rule.handle(now, state.awaited, has_stepped=state.has_stepped):
+            attempts.count_from_here()
+        idle_since = self._rule.idle_since
+        effects = self._rule.handle(now, state.awaited, has_stepped=state.has_stepped)
+        if self._rule.idle_since != idle_since:
+            attempts.note_idle_since(self._rule.idle_since)
+        for effect in effects:
             try:
                 self._execute(now, effect)
             except SlurmError as error:
@@ -113,11 +113,11 @@ class IdleWatch:
         self._name = job_name(fields)
         queued_s = _queued_s(fields)
         return IdleRule(
-            mesh.idle_limit_s,
-            mesh.common_start_s,
+            mesh,
             queued_s=queued_s,
-            fruitless_starts=_fruitless_starts(),
-            recent_queues_s=_recent_queues_s(queued_s),
+            fruitless_starts=attempts.fruitless_starts(),
+            recent_queues_s=attempts.recent_queues_s(queued_s),
+            idle_since=attempts.idle_since(),
         )
 
     def _execute(self, now: float, effect: Effect) -> None:
@@ -126,32 +126,29 @@ class IdleWatch:
             case Wait(awaited, until):
                 self._say(f"keeps its nodes until {_clock(until)}: {awaited}.")
             case Requeue(awaited, begin):
-                self._say(f"requeues for the common start at {_clock(begin)}: {awaited}.")
-                if not _is_running():
+                when = f"for the common start at {_clock(begin)}" if begin > now else "at once, since its queue is slow"
+                self._say(f"requeues {when}: {awaited}.")
+                if not is_running():
                     return
                 requeue(self._name)
                 try:
-                    begin_after(self._name, math.ceil(begin - now))
+                    if begin > now:
+                        begin_after(self._name, math.ceil(begin - now))
                 except SlurmError as error:
                     self._say(f"may start before that time. {str(error).rstrip('.')}.")
             case Hold(awaited):
-                _count_from_here()
+                attempts.count_from_here()
                 self._say(
                     f"has started too often without a step, so it is held: {awaited}. Ask the other labs, and then "
                     f"run `scontrol release {self._name}`."
                 )
-                if _is_running():
+                if is_running():
                     requeue(self._name, hold=True)
 
     def _say(self, text: str) -> None:
         sentence = f"Job {self._name} {text}"
         self._notify(sentence)
         note_wait(self._run_id, sentence)
-
-
-def _is_running() -> bool:
-    """Another node, or the job's user, may just have ended this attempt. Raises SlurmError."""
-    return job_fields().get("JobState") == "RUNNING"
 
 
 def _clock(at: float) -> str:
@@ -165,35 +162,3 @@ def _queued_s(fields: Mapping[str, str]) -> float:
         return start.timestamp() - datetime.fromisoformat(fields["EligibleTime"]).timestamp()
     except KeyError, ValueError:
         return 0.0
-
-
-def _note() -> Path:
-    """Return the file with the number of the job's last attempt that has seen a step, or was held."""
-    return state_folder() / "slurm" / f"job-{job_id()}"
-
-
-def _recent_queues_s(queued_s: float) -> list[float]:
-    """Remember how long this attempt was queued, and return the same of the last attempts. Each node calls this."""
-    path = _note().with_suffix(".queues")
-    queues: dict[int, float] = {}
-    with contextlib.suppress(OSError, ValueError):
-        queues = _QUEUES.validate_json(path.read_bytes())
-    queues = dict(sorted({**queues, restart_count(): queued_s}.items())[-REMEMBERED_QUEUES:])
-    with contextlib.suppress(OSError):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with atomic_write(path) as file:
-            file.write(_QUEUES.dump_json(queues))
-    return list(queues.values())
-
-
-def _fruitless_starts() -> int:
-    with contextlib.suppress(OSError, ValueError):
-        return max(0, restart_count() - int(_note().read_text()) - 1)
-    return restart_count()
-
-
-def _count_from_here() -> None:
-    with contextlib.suppress(OSError):  # the run says what is wrong with the state directory
-        _note().parent.mkdir(parents=True, exist_ok=True)
-        with atomic_write(_note()) as file:
-            file.write(str(restart_count()).encode())

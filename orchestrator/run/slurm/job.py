@@ -142,6 +142,11 @@ def job_fields(number: str = "") -> dict[str, str]:
     raise SlurmError(f"`scontrol` says nothing of job {number}")
 
 
+def is_running() -> bool:
+    """Whether this attempt goes on. Another node, or the job's user, may just have ended it. Raises SlurmError."""
+    return job_fields().get("JobState") == "RUNNING"
+
+
 def requeue(name: str = "", *, hold: bool = False) -> None:
     """Put this job back into the queue, by its `job_name`. Slurm then sends it SIGTERM. Raises SlurmError."""
     _ask("scontrol", "requeuehold" if hold else "requeue", name or job_name(job_fields()))

@@ -97,3 +97,26 @@ def test_people_agree_on_a_change_while_no_job_runs(under_way, capsys):
         ((settings, _),) = Agreed.read(site_folder(under_way.at(name)), run).changes
         assert json.loads(settings) == {"optimizer.lr": 0.001}
     assert "Agreed, from the next step on" in under_way.run(capsys, "set", "club")
+
+
+@pytest.mark.slow
+@pytest.mark.connected
+def test_people_who_type_the_same_line_unaware_of_each_other_make_one_request(under_way, capsys):
+    def code_of(name, value):
+        under_way.at(name)
+        return re.search(r"code is (\S+)\.", under_way.run(capsys, "set", "club", f"optimizer.lr={value}"))[1]
+
+    order(under_way)
+    assert code_of("Ada", 0.002) == code_of("Bo", 0.002)
+    order(under_way)
+    assert "Agreed, from the next step on: optimizer.lr=0.002" in under_way.run(capsys, "set", "club")
+
+    # Ada changes her mind twice, and Bo agrees to what she has typed last.
+    code_of("Ada", 0.003)
+    code_of("Ada", 0.004)
+    code_of("Ada", 0.003)
+    (waiting,) = re.findall(r"Waiting for .*", under_way.run(capsys, "set", "club"), flags=re.MULTILINE)
+    assert "0.003" in waiting and "0.004" not in waiting
+    order(under_way)
+    under_way.at("Bo")
+    assert "Enough trustees agree" in under_way.run(capsys, "set", "club", "optimizer.lr=0.003")

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from actors.shards.memory_fit import FreeMemory
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.log import switch_rules
@@ -14,9 +15,10 @@ from orchestrator.club.log.changes import CutAnew, Intention, Model, SwitchCut
 from orchestrator.club.log.rules import RuleError, changed
 from orchestrator.club.switching.cut_text import held_layers
 from orchestrator.club.switching.cuts import approved_plan, labs_of
+from orchestrator.club.system import System
 from orchestrator.config.run_config import RunConfig
 from sharding.plan.layer_shares import LayerShares
-from tests.orchestrator.club.labs import TWO_RANKS, is_ready
+from tests.orchestrator.club.labs import CARDS, TWO_RANKS, is_ready
 from tests.releases.labs import LABS, site_folder
 
 SLOW = "{device: cpu, tflops: 0.0001, ranks: 2}"
@@ -113,3 +115,10 @@ def test_labs_of_the_last_release_get_cuts_only_by_asking_their_trustees(trained
     assert "With east and south, a step takes" in printed and "It needs 1 more of the trustees" in printed
     assert trained.run("north", line) == printed
     assert approved_plan(ClubFolder.at(folder)) is None
+
+
+def test_a_job_with_too_few_gpus_for_its_cuts_ends_before_the_others_hear_of_it(labs, monkeypatch):
+    labs.found(dict.fromkeys("ABCD", (CARDS,)), *CUTS, "train.microbatch_size=8")
+    monkeypatch.setattr(System, "free_memory", lambda _: FreeMemory(1 << 38, (), True))
+    monkeypatch.setattr(System, "check_machine", lambda *_, **__: pytest.fail("it goes on"))
+    assert "--gpus-per-node=" in labs.run("B", "join", code=2)

@@ -16,9 +16,11 @@ from orchestrator.club.folder.host_record import FILE
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.founding.declarations import Declaration, read_mailed
+from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.tickets import Ticket
 from orchestrator.planning.machines.box import Degrees
+from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.joining import slurm_seats
 from orchestrator.run.local.join_lock import only_join
 from tests.orchestrator.club.labs import CARDS, CPU, FOUNDING, TWO_RANKS, Labs, code_in, is_ready, write_plans
@@ -171,6 +173,22 @@ def test_a_job_uses_all_its_cards_and_says_if_they_do_not_fit_its_seat(labs):
         labs.job_config("B", cards(2))
     advised = re.findall(r"local\.\w+=\d", str(refused.value))
     assert labs.job_config("B", cards(2), *advised).local.world_size == 2
+
+
+def test_a_job_tries_all_its_gpus_before_it_is_present_and_a_faulty_node_is_a_failure(labs, monkeypatch):
+    def broken_bus(_, config, *__, **___):
+        tried.append(config.local.world_size)
+        raise DeviceError("This machine does not take part, because its bus hangs.")
+
+    tried = []
+    labs.found({lab: [CARDS] for lab in "ABC"}, "train.microbatch_size=8")
+    monkeypatch.setattr(System, "check_machine", broken_bus)
+    monkeypatch.setattr(System, "free_memory", lambda _: cards(4))
+    assert "its bus hangs" in labs.run("B", "join", code=2)
+    labs.run("B", "join", "local.tensor_parallel=2", "local.data_parallel=1", code=2)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    assert "its bus hangs" in labs.run("A", "host", code=1)
+    assert tried == [4, 2, 4]
 
 
 def test_two_boxes_of_a_lab_hold_two_stages_within_its_share(labs):

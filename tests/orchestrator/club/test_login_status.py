@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import json
 import math
+import subprocess
+import sys
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from actors.interface.status import AwaitedStatus, RunPhase
+from orchestrator.club import job_end
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.progress_note import ProgressNotes
 from orchestrator.club.folder.stored_state import mark_finished
 from orchestrator.club.operate import host_stop
+from orchestrator.club.operate.stored_status import stored_status
 from orchestrator.config.run_config import RunConfig
+from orchestrator.run.local.join_lock import LOCK, PLACE
+from orchestrator.run.local.shared_home import Place
 from tests.orchestrator.club.login_nodes import advised
 from tests.orchestrator.telemetry.runs import status as mesh_status
 from tests.releases.labs import LOSSES, RELAY, site_folder
@@ -104,3 +110,22 @@ def test_a_stop_is_sent_from_the_login_node_into_the_job_where_it_does_not_await
         monkeypatch.setenv("SLURM_JOB_ID", "7")
         assert "writes a checkpoint" in trained.run("north", line[line.index("tessera") :])
     assert asked == [True]
+
+
+def test_a_command_that_replaces_its_process_for_a_switch_still_counts_as_running(trained):
+    folder = site_folder(trained.at("east"))
+    waits = [sys.executable, "-c", "import sys; print(flush=True); sys.stdin.read()", "join"]
+    with subprocess.Popen(waits, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as command:
+        command.stdout.readline()
+        (folder / LOCK).write_text(f"{command.pid} ")
+        Place.here().write(folder / PLACE)
+        assert stored_status("labs").place == "this machine" and not stored_status("labs").advice
+    assert "None of its jobs runs now" in trained.run("east", "status")
+
+
+def test_a_lab_without_a_job_hears_from_the_relay_that_the_training_has_ended(trained, monkeypatch):
+    club = ClubFolder.at(site_folder(trained.at("east")))
+    monkeypatch.setattr(job_end, "exchange_at_relays", lambda *_: True)
+    monkeypatch.setattr(job_end, "is_end_in_mail", lambda folder, *_: folder == club.folder)
+    printed = trained.run("east", "status")
+    assert "has finished" in printed and "submit" not in printed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from dataclasses import replace
 
@@ -11,6 +12,7 @@ import pytest
 from actors.interface.overrides import settings_of
 from actors.interface.spec import ParticipantSections
 from actors.shards.memory_fit import member_memory, stage_memory
+from benchmarks.large.shapes import shape_of, write_config
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
@@ -72,7 +74,6 @@ def test_the_plan_begins_with_the_gain_and_train_accepts_all_that_it_prints(tmp_
         "One lab",
         "Whole replicas",
     ]
-    assert "34.3 % of the speed" in lines[2]
     assert [line.split()[:4] for line in lines if line.startswith("lab-1")][-1] == ["lab-1", "1", "2", "1"]
     alternatives = [line.partition(": ")[2] for line in lines if line.startswith(("The lab alone:", "Whole replicas:"))]
     assert len(alternatives) == 2
@@ -83,7 +84,9 @@ def test_the_plan_begins_with_the_gain_and_train_accepts_all_that_it_prints(tmp_
     assert 1 < outlook.gain <= outlook.gain_same_run
     with_saves = plan.best.tokens / (plan.best.forecast.seconds + plan.best.saving_s)
     assert outlook.gain_same_run == pytest.approx(with_saves / outlook.alone_same_run.tokens_per_s, rel=0.01)
-    assert outlook.queues.gain == pytest.approx(outlook.gain * 0.7**3 / 0.7)
+    # Jobs that never gave their GPUs back would meet for 34 % of the time.
+    assert 0.1 < outlook.queues.overlap < 0.2 and f"{100 * outlook.queues.overlap:.1f} % of the speed" in lines[2]
+    assert outlook.queues.gain == pytest.approx(outlook.gain * outlook.queues.overlap / 0.7)
     assert outlook.queues.gain_if_aligned == pytest.approx(outlook.gain)
     assert outlook.whole_replicas.speed < 1 and 100 < outlook.whole_replicas.faster_below_mbps < 10_000
 
@@ -232,16 +235,47 @@ def test_the_plan_begins_with_the_gain_under_the_labs_shares_of_time(tmp_path):
     one_cut, with_cuts, reserved = (
         float(line.split()[0]) for line in (waiting["Gain"], switching["Gain"], switching["Without queues"])
     )
-    assert one_cut == pytest.approx(reserved * 0.7**3, abs=0.01) and 1.5 * one_cut < with_cuts < 0.8 * reserved
-    assert "layout.majority_cuts" in waiting["Gain"] and "pay" not in switching["Gain"]
-    assert next(iter(switching)) == "Gain" and "65.2 % of the time" in switching["Cuts"]
+    # Four jobs that each wait for 90 minutes rarely meet. `test_replay.py` holds such shares against the replay.
+    assert (one_cut / reserved, with_cuts / reserved) == pytest.approx((0.075, 0.48), abs=0.02)
+    assert "layout.majority_cuts" in waiting["Gain"] and "mesh.max_idle_s" in waiting["Gain"]
+    assert next(iter(switching)) == "Gain" and training_share(switching) == pytest.approx(0.43, abs=0.02)
+
+
+def test_labs_whose_centres_let_jobs_wait_are_nearly_independent(tmp_path):
+    rows = first_lines(plan_of(tmp_path, sites(4, more="time_share: 0.7, "), *CUTS, "mesh.max_idle_s=0"))
+    assert "pay" not in rows["Gain"] and training_share(rows) == pytest.approx(0.7**4 + 4 * 0.7**3 * 0.3, abs=0.02)
+
+
+def training_share(rows):
+    return float(re.search(r"holds for (\S+) % of the time", rows["Cuts"])[1]) / 100
+
+
+@pytest.mark.parametrize(
+    ("setting", "need"),
+    [
+        ("train.seed=1", ""),
+        ("serve.after_training=true", "serve.after_training=false"),
+        ("codec.name=transform", "codec"),
+    ],
+)
+def test_the_plan_denies_cuts_only_where_the_founding_does_and_names_what_is_unmet(tmp_path, setting, need):
+    cuts = first_lines(plan_of(tmp_path, sites(4), *CUTS[:-1], setting))["Cuts"]
+    assert f"which needs {need}" in cuts and "one node" not in cuts if need else "one of 5 cuts" in cuts
+
+
+def test_the_plan_counts_the_cuts_of_a_pretrained_model(tmp_path):
+    model = [f"model.pretrained={write_config(tmp_path, shape_of('llama-3.1-8b'))}", "data.tokenizer=bytes"]
+    (tmp_path / "labs.yaml").write_text(sites(4, machines="{gpu: h100, gpus: 2}"))
+    settings = [*model, *CUTS[:2], "codec.name=dense", "layout.replicas=1"]
+    plan = make_plan(load(None, settings), str(tmp_path / "labs.yaml"), 0, settings, given=())
+    assert "may hold these shares" in first_lines(plan)["Cuts"]
 
 
 @pytest.mark.parametrize(
     ("labs", "reason"),
     [
         (sites(3, more="time_share: 0.7, "), "enough labs have their GPUs for only"),
-        (sites(4, more="time_share: 0.3, "), "enough labs have their GPUs for only 8.4 %"),
+        (sites(4, more="time_share: 0.3, "), "enough labs have their GPUs for only 1.0 %"),
         (sites(4, 1000, "time_share: 0.7, ", "{gpu: h100, gpus: 2}"), "the bandwidth is too low"),
     ],
     ids=["three labs", "small shares", "fast cards on slow lines"],
@@ -269,7 +303,8 @@ def unequal(*labs):
 def test_the_plan_counts_the_cuts_although_replicas_with_local_steps_would_be_faster(tmp_path):
     (tmp_path / "labs.yaml").write_text(sites(4, 1000, "time_share: 0.7, ", "{gpu: h100, gpus: 2}"))
     plan = make_plan(load(None, [*RUN, *CUTS]), str(tmp_path / "labs.yaml"), 0, CUTS, given=())
-    assert not plan.chosen.averaging.has_local_steps and "65.2 % of the time" in first_lines(plan)["Cuts"]
+    assert not plan.chosen.averaging.has_local_steps
+    assert training_share(first_lines(plan)) == pytest.approx(0.43, abs=0.02)
     assert "layout.majority_cuts=false" in notes(plan)[-1] and "people" not in " ".join(notes(plan))
 
 
@@ -300,4 +335,5 @@ def test_slow_lines_are_named_if_they_limit_the_cuts_but_not_the_best_layout(tmp
     with_h100s = (RUN_CONFIGS / "labs.participants.yml").read_text().replace("rtx-4090", "h100")
     (tmp_path / "labs.yaml").write_text(with_h100s)
     plan = make_plan(load(str(RUN_CONFIGS / "labs.yaml")), str(tmp_path / "labs.yaml"), 0, (), given=())
-    assert "hardly pays, because the bandwidth is too low" in first_lines(plan)["Gain"]
+    gain = first_lines(plan)["Gain"]
+    assert "does not pay" in gain and "the bandwidth is too low" in gain

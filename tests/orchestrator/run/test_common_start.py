@@ -6,11 +6,13 @@ import random
 
 import pytest
 
-from orchestrator.run.slurm.common_start import MAX_FRUITLESS_STARTS, Hold, IdleRule, Requeue, Wait
+from actors.interface.config import MeshSettings
+from orchestrator.run.slurm.common_start import BUSY_S, MAX_FRUITLESS_STARTS, Hold, IdleRule, Requeue, Wait
 
 LIMIT_S = 600
 HOUR_S = 3600
 TICK_S = 60
+MESH = MeshSettings(idle_limit_s=LIMIT_S)
 
 
 def meeting(submitted, queues, limit_s=LIMIT_S):
@@ -26,7 +28,9 @@ def meeting(submitted, queues, limit_s=LIMIT_S):
     for now in range(0, 100 * HOUR_S, TICK_S):
         for lab in labs:
             if lab not in rules and now >= starts_at[lab]:
-                rules[lab] = IdleRule(limit_s, HOUR_S, queued_s=queues[lab], fruitless_starts=attempts[lab])
+                rules[lab] = IdleRule(
+                    MeshSettings(idle_limit_s=limit_s), queued_s=queues[lab], fruitless_starts=attempts[lab]
+                )
                 attempts[lab] += 1
         if len(rules) == len(labs):
             return now, idle_s
@@ -67,7 +71,7 @@ def test_the_labs_meet_at_the_next_common_start_whatever_their_idle_limit_is(lim
 
 def test_a_job_that_keeps_its_nodes_after_a_long_queue_does_not_leave_at_a_common_start():
     for queue_s in (HOUR_S - 60, HOUR_S, HOUR_S + 60):
-        rule = IdleRule(LIMIT_S, HOUR_S, recent_queues_s=[queue_s, 0])
+        rule = IdleRule(MESH, recent_queues_s=[queue_s, 0])
         assert rule.handle(0, "north") == [Wait("north", HOUR_S + LIMIT_S)]
 
 
@@ -77,7 +81,7 @@ def test_a_lab_whose_partner_never_comes_idles_for_a_bounded_time():
 
 
 def test_a_wait_begins_anew_after_all_were_there_but_not_when_another_lab_is_awaited():
-    rule = IdleRule(LIMIT_S, HOUR_S)
+    rule = IdleRule(MESH)
     assert rule.handle(0, "north") == [Wait("north", 600)]
     assert rule.handle(500, "") == rule.handle(900, "") == []
     assert rule.handle(1000, "north") == [Wait("north", 1600)]
@@ -87,9 +91,33 @@ def test_a_wait_begins_anew_after_all_were_there_but_not_when_another_lab_is_awa
 
 
 def test_a_late_job_that_has_trained_waits_no_longer_than_others():
-    rule = IdleRule(LIMIT_S, HOUR_S, queued_s=HOUR_S)
+    rule = IdleRule(MESH, queued_s=HOUR_S)
     assert rule.handle(0, "north", has_stepped=True) == [Wait("north", LIMIT_S)]
 
 
 def test_a_job_whose_time_limit_always_ends_its_wait_is_held_too():
-    assert IdleRule(LIMIT_S, HOUR_S, fruitless_starts=MAX_FRUITLESS_STARTS).handle(0, "north") == [Hold("north")]
+    assert IdleRule(MESH, fruitless_starts=MAX_FRUITLESS_STARTS).handle(0, "north") == [Hold("north")]
+
+
+@pytest.mark.parametrize("limit_s", [0, LIMIT_S, 5 * HOUR_S])
+def test_by_default_a_job_leaves_after_90_minutes_however_long_its_queue_is(limit_s):
+    rule = IdleRule(MeshSettings(idle_limit_s=limit_s), queued_s=9 * HOUR_S, recent_queues_s=[9 * HOUR_S])
+    assert rule.handle(100, "north") == [Wait("north", 5500)]
+    assert rule.handle(5500, "north") == [Requeue("north", 5500)]
+
+
+def test_a_lab_whose_centre_allows_it_waits_as_long_as_its_queue_takes_or_without_a_limit():
+    rule = IdleRule(MeshSettings(idle_limit_s=LIMIT_S, max_idle_s=0), recent_queues_s=[9 * HOUR_S])
+    assert rule.handle(0, "north") == [Wait("north", 9 * HOUR_S + LIMIT_S)]
+    rule = IdleRule(MeshSettings(max_idle_s=0))
+    assert rule.handle(0, "north") == rule.handle(1000 * HOUR_S, "north") == []
+
+
+@pytest.mark.parametrize(
+    ("together_s", "has_stepped", "until"), [(300, False, 5400), (300, True, 10_700), (BUSY_S, False, 11_300)]
+)
+def test_a_start_that_comes_to_nothing_does_not_renew_the_90_minutes(together_s, has_stepped, until):
+    rule = IdleRule(MESH, recent_queues_s=[9 * HOUR_S])
+    rule.handle(0, "north")
+    rule.handle(5000, "", has_stepped=has_stepped)
+    assert rule.handle(5000 + together_s, "north", has_stepped=has_stepped) == [Wait("north", until)]

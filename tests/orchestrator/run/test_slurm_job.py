@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import os
 import signal
 import socket
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import threading
 import types
+from datetime import datetime
 
 import pytest
 
@@ -23,7 +25,7 @@ from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED, ignore_sigterm
 from orchestrator.run.ending.own_process import WARNED, terminate_self
 from orchestrator.run.joining import slurm_seats
-from orchestrator.run.slurm import idle_watch, job, requeue
+from orchestrator.run.slurm import idle_watch, job, requeue, retries, time_limit
 from orchestrator.run.slurm.array_tasks import claim_tickets
 from orchestrator.run.slurm.common_start import MAX_FRUITLESS_STARTS
 from orchestrator.run.slurm.idle_watch import IdleState, IdleWatch
@@ -417,7 +419,7 @@ def test_a_job_that_has_waited_in_vain_names_the_lab_and_requeues_for_the_common
 @pytest.mark.parametrize(
     ("fields", "state"),
     [
-        (RUNNING, IdleState(MeshConfig(), ABSENT.awaited, has_stepped=False)),
+        (RUNNING, IdleState(MeshConfig(idle_limit_s=0, max_idle_s=0), ABSENT.awaited, has_stepped=False)),
         (RUNNING, IdleState(LIMITED, "", has_stepped=False)),
         (CANCELLED, ABSENT),
         (f"{RUNNING} EligibleTime=2027-01-02T10:00:00 StartTime=2027-01-02T11:00:00", ABSENT),
@@ -478,9 +480,74 @@ def test_a_job_keeps_its_nodes_as_long_as_its_queue_has_lately_kept_it(slurm, mo
     def requeues_by(attempt, queued_hours, now):
         monkeypatch.setenv("SLURM_RESTART_COUNT", str(attempt))
         fields = f"{RUNNING} EligibleTime=2027-01-02T10:00:00 StartTime=2027-01-02T{10 + queued_hours}:00:00"
-        stepped = IdleState(LIMITED, "", has_stepped=True)
-        return bool(watch_at(slurm, fields, (0, stepped), (100, ABSENT), (now, ABSENT))[0])
+        mesh = MeshConfig(idle_limit_s=600, max_idle_s=0)
+        absent = IdleState(mesh, ABSENT.awaited, has_stepped=False)
+        stepped = IdleState(mesh, "", has_stepped=True)
+        return bool(watch_at(slurm, fields, (0, stepped), (100, absent), (now, absent))[0])
 
     # Its five hours end just after a common start, so it also waits for the labs that come then.
     assert not requeues_by(0, 5, 5 * 3600 + 599) and requeues_by(0, 5, 5 * 3600 + 600)
     assert [requeues_by(attempt, 0, 700) for attempt in range(1, 6)] == [False] * 4 + [True]
+
+
+def test_a_command_that_starts_again_goes_on_counting_its_idle_time_but_the_next_attempt_does_not(slurm, monkeypatch):
+    slow = f"{RUNNING} EligibleTime=2027-01-02T10:00:00 StartTime=2027-01-02T19:00:00"
+    assert watch_at(slurm, slow, (100, ABSENT))[0] == []
+    assert watch_at(slurm, slow, (5000, ABSENT), (5499, ABSENT))[0] == []
+    assert watch_at(slurm, slow, (5499, ABSENT), (5500, ABSENT))[0] == ["requeue 7"]
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert watch_at(slurm, slow, (9000, ABSENT), (9001, ABSENT))[0] == []
+
+
+def seats_end_with(slurm, monkeypatch, action, codes, fields=RUNNING):
+    """Let a job's steps end with these codes. Return its own, the number of steps, and its orders to Slurm."""
+    monkeypatch.setattr(retries, "PAUSE_S", 0.0)
+    steps, calls = slurm.folder / "steps", slurm.folder / "calls"
+    steps.write_text("")
+    calls.write_text("")
+    slurm.program("srun", f'echo >> {steps}; exit $(echo {codes} | cut -d" " -f$(wc -l < {steps}))')
+    slurm.program("scontrol", f'[ "$1" = --oneliner ] && echo "{fields}" || echo "$@" >> {calls}')
+    return main(["slurm", action]), len(steps.read_text()), calls.read_text().splitlines()
+
+
+@pytest.mark.parametrize("action", ["host", "join"])
+@pytest.mark.parametrize(
+    ("codes", "fields", "expected"),
+    [
+        ("1 137 0", RUNNING, (0, 3, [])),
+        ("1 1 1", RUNNING, (1, 3, ["requeue 7"])),
+        ("1 1 1", CANCELLED, (1, 3, [])),
+        ("2 0", RUNNING, (2, 1, [])),
+        ("1 130 0", RUNNING, (0, 2, [])),
+    ],
+    ids=["recovers", "keeps failing", "cancelled", "a mistake", "stopped"],
+)
+def test_a_job_that_fails_tries_again_and_then_requeues(slurm, monkeypatch, action, codes, fields, expected):
+    assert seats_end_with(slurm, monkeypatch, action, codes, fields) == expected
+
+
+def test_a_job_that_fails_in_five_attempts_in_a_row_is_held_and_counts_anew(slurm, monkeypatch):
+    def order(attempt):
+        fields = RUNNING.replace("Restarts=0", f"Restarts={attempt}")
+        return seats_end_with(slurm, monkeypatch, "join", "1 1 1", fields)[2]
+
+    orders = [order(attempt) for attempt in (0, 1, 3, 4, 5, 6, 7, 8)]
+    assert orders == [["requeue 7"]] * 6 + [["requeuehold 7"], ["requeue 7"]]
+
+
+def test_the_time_limit_is_slurms_end_time_and_follows_a_change(slurm, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_END_TIME", "1000")
+    limit = time_limit.TimeLimit()
+
+    def heard(now, fields, first=":"):
+        slurm.shows(fields, first)
+        limit.ends_at(now)
+        limit._asking.join()
+        return limit.ends_at(now)
+
+    noon, evening = (datetime(2027, 1, 2, hour).timestamp() for hour in (12, 18))
+    assert heard(0, RUNNING, first="exit 1") == 1000
+    assert heard(300, f"{RUNNING} EndTime=2027-01-02T12:00:00") == noon
+    assert heard(599, f"{RUNNING} EndTime=2027-01-02T18:00:00") == noon
+    assert heard(600, f"{RUNNING} EndTime=2027-01-02T18:00:00") == evening
+    assert heard(900, f"{RUNNING} EndTime=Unknown") == math.inf

@@ -37,6 +37,7 @@ def machine(monkeypatch, tmp_path):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(device_proof, "results_of", lambda *_: [])
+    monkeypatch.setattr(device_proof, "results_of_each", lambda *_: [])
     monkeypatch.setattr(device_proof, "may_have_cards", lambda: True)
     with mock.patch.dict(os.environ):
         os.environ.pop(DETOUR, None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import multiprocessing
@@ -48,7 +49,7 @@ def test_an_error_is_recorded_without_personal_details(monkeypatch):
 @pytest.mark.parametrize(("has_cards", "device"), [(False, "auto"), (True, "cpu")])
 def test_a_guest_on_the_cpu_runs_no_trial(has_cards, device, monkeypatch):
     monkeypatch.setattr(device_proof, "may_have_cards", lambda: has_cards)
-    monkeypatch.setattr(device_proof, "results_of", lambda *_: pytest.fail("it starts processes"))
+    monkeypatch.setattr(device_proof, "results_of_each", lambda *_: pytest.fail("it starts processes"))
     check_before_joining(load(None, [f"local.device={device}"]), PlainConsole(file=io.StringIO()))
 
 
@@ -56,7 +57,7 @@ def test_a_wrong_second_card_does_not_join_and_a_full_one_is_a_warning(monkeypat
     results, said = [TrialResult("serving", error="out of memory"), TrialResult("two stages")], io.StringIO()
     results[1].compare("gradient", float("nan"), 0.1)
     monkeypatch.setattr(device_proof, "may_have_cards", lambda: True)
-    monkeypatch.setattr(device_proof, "results_of", lambda local, names, card: [results[card]])
+    monkeypatch.setattr(device_proof, "results_of_each", lambda local, names, cards: [[one] for one in results[:cards]])
     check_before_joining(load(), PlainConsole(file=said))
     assert "could not be checked: out of memory" in said.getvalue()
     with pytest.raises(ConfigError, match=r"computes wrongly.*gradient.*local\.device=cpu"):
@@ -72,3 +73,16 @@ def test_a_card_that_torch_cannot_use_is_refused_with_the_line_that_mends_it(mon
     monkeypatch.setattr(device_proof, "SHORT", ("serving",))
     with pytest.raises(ConfigError, match=r"does not take part, because torch .* cannot use .*local\.device=cpu"):
         check_before_joining(load(), PlainConsole(file=io.StringIO()))
+
+
+def test_all_gpus_are_under_trial_before_the_first_result_is_awaited(monkeypatch):
+    running = []
+
+    @contextlib.contextmanager
+    def trials(local, names, card):
+        running.append(card)
+        yield (list(running) for _ in names)
+        running.remove(card)
+
+    monkeypatch.setattr(device_proof, "_running_trials", trials)
+    assert device_proof.results_of_each(LocalConfig(), ["serving"], 3) == [[[0, 1, 2]]] * 3 and not running

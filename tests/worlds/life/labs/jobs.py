@@ -19,6 +19,7 @@ from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_
 from orchestrator.club.operate.host_arguments import arguments_in
 from orchestrator.club.operate.hosting import host_command
 from orchestrator.config.tickets import Ticket
+from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
 from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.shared_home import Place
 from orchestrator.run.slurm.common_start import Hold, IdleRule, Requeue, Wait
@@ -158,7 +159,7 @@ class Job:
             self._met.add("late job")
         for machine in self.machines:
             machine.refusal = ""
-            machine.job_ends_at = world.now + self.lab.time_limit_s
+            machine.job_ends_at = world.now + self.lab.time_limit_s + SHIPPED_NOTICE_S
             machine.job = Place(machine.name, job=f"{self.name} {self._submissions}", requeues=str(self._requeues))
             if machine.peer:
                 world.hub.move(machine.peer)
@@ -230,8 +231,7 @@ class Job:
                 self.fruitless_starts = 0
             if machine.name not in self._rules:
                 self._rules[machine.name] = IdleRule(
-                    state.mesh.idle_limit_s,
-                    state.mesh.common_start_s,
+                    state.mesh,
                     queued_s=self._queued_s,
                     fruitless_starts=max(0, self.fruitless_starts - 1),
                 )
