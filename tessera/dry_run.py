@@ -60,7 +60,7 @@ def check_run(command: str, config: RunConfig) -> None:
         check_has_corpus(config, is_invited=False)
     for name in config.telemetry.callbacks:
         callback_class(name)  # its constructor may already write files
-    if config.site.starts_all and not config.mesh.hosted:  # otherwise the members decide the names and the layout
+    if config.site.starts_all and not config.site.gathers:  # otherwise the members decide the names and the layout
         train = config.train
         if train.epochs or train.auto_steps:  # the data decide, so any step may come
             train = dataclasses.replace(train, steps=10**9, epochs=0, auto_steps=False)

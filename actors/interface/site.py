@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 from actors.interface.config import MeshConfig
 from checkpoint.config import CheckpointConfig
 from sharding.config import LayoutConfig
+from sharding.extensions import Hook
 from sharding.train_config import LostStagePolicy, TrainConfig
 
 
@@ -30,42 +32,42 @@ def awaited_founders(layout: LayoutConfig, train: TrainConfig) -> int:
     return 0 if train.on_stage_lost == LostStagePolicy.STOP else layout.founders
 
 
-class Entry(Enum):
-    """How a site's participants get their certificates and their stages."""
+@dataclass(frozen=True, kw_only=True)
+class SiteRole:
+    """What a site may do in its run. The core has the three roles below, and an extension may supply others."""
 
-    LAUNCH = auto()
-    """The site makes the run's keys and starts all first participants, so nobody has to agree with its choices."""
-    INVITATION = auto()
-    """`tessera invite` has issued their tickets before the run. The roster has each founder's stage and address."""
-    NOTICE = auto()
-    """They have redeemed tickets, and the owner has since signed a roster with their stages, but without addresses."""
-    TICKET = auto()
-    """They have redeemed tickets to a run that is under way, which assigns their stages."""
+    on_signal: OnSignal
+    manages: bool = False
+    """Whether it may stop the run for all, and looks after the store."""
+    chooses_start: bool = False
+    """Whether it chooses the first checkpoint, the timeline and the trustees. Otherwise its settings name them."""
+    is_awaited: bool = False
+    """Whether other invited sites wait for it while it is away."""
+    has_sealed_store: bool = True
+    """Whether it has a place for checkpoints in a sealed run."""
 
 
-class SiteRole(Enum):
-    """What a site is to its run. Its rights, and the meaning of a signal, follow from that."""
+OPERATOR = SiteRole(on_signal=OnSignal.STOP_RUN, manages=True, chooses_start=True)
+"""The run begins and ends with this site's command."""
+PARTNER = SiteRole(on_signal=OnSignal.GO_AWAY, manages=True, chooses_start=True, is_awaited=True)
+"""One of several invited sites, which wait for each other. Only `tessera stop` ends their run."""
+GUEST = SiteRole(on_signal=OnSignal.LEAVE, has_sealed_store=False)
+"""It has come with a ticket, and the run goes on without it."""
 
-    OPERATOR = auto()
-    """The run begins and ends with this site's command."""
-    PARTNER = auto()
-    """One of several invited sites, which wait for each other. Only `tessera stop` ends their run."""
-    HOST = auto()
-    """The host of a run that outlives its processes, as a club's does."""
-    MEMBER = auto()
-    """Any other site of such a run."""
-    GUEST = auto()
-    """It has come with a ticket, and the run goes on without it."""
+_OTHER_ROLE: Hook[Callable[[MeshConfig, SiteRole], SiteRole]] = Hook("actors", "site_hooks", "role_instead_of")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
     """The participants that one command runs: how they come into the run, and what the command may do there."""
 
-    entry: Entry
     role: SiteRole
+    starts_all: bool
+    """Whether it makes the run's keys and launches all first participants. Every other site has tickets."""
+    founds: bool
+    """Whether the run begins with its participants, whose stages the owner has signed."""
     folder: Path
-    """Where its keys outlive the command. A site that `starts_all` has no such folder."""
+    """Where its redeemed tickets outlive the command. A site that `starts_all` has no such folder."""
     names: tuple[str, ...]
     """The names of its participants. If there are none, it starts all that the run begins with."""
     contacts: tuple[str, ...]
@@ -76,18 +78,19 @@ class Site:
     @classmethod
     def of(cls, mesh: MeshConfig, *, trains: bool = True, awaited: int = 0) -> Site:
         """Return the site that these settings describe. `awaited` is what `awaited_founders` returns."""
-        entry = _entry(mesh)
+        is_invited = bool(mesh.invitation_dir) and not mesh.contacts
         if mesh.has_ticket or mesh.joins or mesh.trusted_decision:
-            role = SiteRole.MEMBER if mesh.hosted else SiteRole.GUEST
-        elif mesh.hosted:
-            role = SiteRole.HOST
-        elif entry is Entry.INVITATION and trains and 0 < len(set(mesh.participants)) < awaited:
-            role = SiteRole.PARTNER
+            role = GUEST
+        elif is_invited and trains and 0 < len(set(mesh.participants)) < awaited:
+            role = PARTNER
         else:
-            role = SiteRole.OPERATOR
+            role = OPERATOR
+        for role_instead_of in _OTHER_ROLE.all():
+            role = role_instead_of(mesh, role)
         return cls(
-            entry=entry,
             role=role,
+            starts_all=not mesh.invitation_dir,
+            founds=not (mesh.invitation_dir and mesh.joins),
             folder=Path(mesh.invitation_dir),
             names=tuple(mesh.participants),
             contacts=tuple(mesh.contacts),
@@ -95,34 +98,29 @@ class Site:
         )
 
     @property
-    def starts_all(self) -> bool:
-        """Whether it launches the whole run; see `Entry.LAUNCH`."""
-        return self.entry is Entry.LAUNCH
+    def has_roster(self) -> bool:
+        """Whether its folder has a list of the run's first participants."""
+        return self.founds and not self.starts_all
 
     @property
     def is_invited(self) -> bool:
-        """Whether its folder is one that `tessera invite` has written."""
-        return self.entry is Entry.INVITATION
+        """Whether its tickets are those of `tessera invite`, so that it has a config and a fixed address of its own."""
+        return self.has_roster and not self.contacts
 
     @property
-    def has_roster(self) -> bool:
-        """Whether its folder has a list of the run's first participants."""
-        return self.entry in (Entry.INVITATION, Entry.NOTICE)
-
-    @property
-    def founds(self) -> bool:
-        """Whether the run begins with its participants, whose stages the owner has signed."""
-        return self.entry is not Entry.TICKET
+    def gathers(self) -> bool:
+        """Whether its run has yet to be founded by those who come, so that neither stages nor names are known."""
+        return self.starts_all and self.manages and not self.chooses_start
 
     @property
     def manages(self) -> bool:
-        """Whether it may stop the run for all, and looks after the store."""
-        return self.role not in (SiteRole.MEMBER, SiteRole.GUEST)
+        """See `SiteRole.manages`."""
+        return self.role.manages
 
     @property
     def chooses_start(self) -> bool:
-        """Whether it chooses the first checkpoint, the timeline and the trustees. Otherwise its settings name them."""
-        return self.role in (SiteRole.OPERATOR, SiteRole.PARTNER)
+        """See `SiteRole.chooses_start`."""
+        return self.role.chooses_start
 
     @property
     def returns(self) -> bool:
@@ -131,31 +129,17 @@ class Site:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether other invited sites wait for it while it is away."""
-        return self.role is SiteRole.PARTNER
+        """See `SiteRole.is_awaited`."""
+        return self.role.is_awaited
 
     @property
     def on_signal(self) -> OnSignal:
         """What Ctrl+C and SIGTERM mean here, unless the user chooses otherwise."""
-        match self.role:
-            case SiteRole.OPERATOR:
-                return OnSignal.STOP_RUN
-            case SiteRole.GUEST:
-                return OnSignal.LEAVE
-            case SiteRole.PARTNER | SiteRole.HOST | SiteRole.MEMBER:
-                return OnSignal.GO_AWAY
+        return self.role.on_signal
 
     def ends_run(self, *, failed: bool) -> bool:
         """Whether the run ends for all with this site's driver. If one of several sites fails, the others go on."""
         return self.on_signal is OnSignal.STOP_RUN and (self.starts_all or not failed)
-
-
-def _entry(mesh: MeshConfig) -> Entry:
-    if not mesh.invitation_dir:
-        return Entry.LAUNCH
-    if mesh.joins:
-        return Entry.TICKET
-    return Entry.NOTICE if mesh.contacts else Entry.INVITATION
 
 
 def has_one_owner(site: Site, layout: LayoutConfig, checkpoint: CheckpointConfig) -> bool:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
 
 from actors.run_events.settings import SettingNotApplied
 from actors.transport.connections.address import check_reachable, split_optional_port
-from orchestrator.config.extension import ConfigExtension, if_given
+from orchestrator.club.formats.tickets import is_of_club
+from orchestrator.config.extension import ConfigExtension, RunKind, if_given
 from orchestrator.config.fine_tuning import schedule_defaults, tuning_defaults
 from orchestrator.config.given import Given
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import typed
+from orchestrator.telemetry.format.style import ReportStyle
 
 _OWN_SETTINGS = (
     *("data.share_mb", "shares.data_weight", "limits.disk_gb", "limits.state_dir", "serve.lan"),
@@ -23,6 +26,18 @@ _OWN_SETTINGS = (
 
 class ClubSettings(ConfigExtension):
     """See `ConfigExtension` for when each method is called."""
+
+    def run_kind(self, config: RunConfig) -> RunKind | None:
+        """Host and members see the same kind of run."""
+        if not config.mesh.hosted:
+            return None
+        from orchestrator.club.run_kind import ClubRun
+
+        return ClubRun()
+
+    def renewal_advice(self, settings: Mapping[str, Any], issuer: str) -> str:
+        """A member keeps her name and her stage, so she needs no new ticket."""
+        return f" If you have used it here, {issuer} adds --renew." if is_of_club(settings) else ""
 
     def with_begun_model(self, config: RunConfig, given: Given) -> RunConfig:
         """A later host gets the club's model whole, but only those other settings that the first host has named."""
@@ -60,3 +75,10 @@ class ClubSettings(ConfigExtension):
 
 
 EXTENSION = ClubSettings()
+
+
+def report_style(settings: Mapping[str, Any]) -> ReportStyle | None:
+    """Return the style of a club's report. A member has one percentage, which also weighs stages and answers."""
+    if not settings.get("mesh", {}).get("hosted"):
+        return None
+    return ReportStyle(members_return=True, announces_page=False, own_work_note="your page shows your credit")

@@ -24,6 +24,7 @@ from orchestrator.club.folder.settings import asked_settings, is_in_recipe
 from orchestrator.club.folder.start import end_command
 from orchestrator.club.folder.stored_state import COMMAND
 from orchestrator.club.formats.charters import install_succession
+from orchestrator.club.formats.tickets import HOSTED
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.network.port import bound_host, with_port
 from orchestrator.club.people.governance import Governance, new_host_warning
@@ -31,7 +32,7 @@ from orchestrator.club.system import SYSTEM, System
 from orchestrator.config.given import from_argument
 from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import HOSTED, Ticket
+from orchestrator.config.tickets import Ticket
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import SOURCE

@@ -344,7 +344,7 @@ def _check_addresses(config: RunConfig) -> None:
                 check_reachable([host])
         except ValueError as error:
             raise ConfigError(f"mesh.{key}: {error}.") from None
-        if port is not None and config.site.starts_all and not config.mesh.hosted:
+        if port is not None and config.site.starts_all and not config.site.gathers:
             raise ConfigError(
                 f"mesh.{key}={value} must have no port: without mesh.invitation_dir, participants choose their ports. "
                 "`tessera host` listens at one fixed port."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import sized_model
@@ -14,7 +15,7 @@ from sharding.plan.partition import partition
 
 def may_continue(config: RunConfig) -> bool:
     """Whether a run may have begun already, so that a flaw of its methods gets a warning and no refusal."""
-    return bool(config.checkpoint.resume) or config.mesh.hosted
+    return bool(config.checkpoint.resume) or config.site.returns
 
 
 def with_custom_codec(config: RunConfig) -> RunConfig:
@@ -36,7 +37,7 @@ def with_custom_codec(config: RunConfig) -> RunConfig:
     sized = sized_model(replace(config, model=model))
     stages = partition(sized, config.layout.stages, config.layout.layers_per_stage)
     layers = [stage.last_layer - 1 for stage in stages[:-1]]
-    is_open = bool(config.layout.reserved_stages)
+    is_open = not kind_of_run(config).trusts_members
     codec, ends = described(codec, sized, config.train.seq_len, layers, is_open=is_open)
     if ends is not None and layers:
         model = replace(model, codec_ends=ends.as_text())
@@ -49,7 +50,7 @@ def with_custom_codec(config: RunConfig) -> RunConfig:
 
 def codec_flaw(config: RunConfig) -> str:
     """Return why the codec of `with_custom_codec` would spoil the training without an error; empty if it would not."""
-    if config.layout.stages == 1 and not config.mesh.hosted:
+    if config.layout.stages == 1 and not config.site.gathers:
         return ""
     from sharding.codecs.probing import flaw  # it imports torch
 

@@ -1,4 +1,4 @@
-"""How an extension takes part in loading a config: with its checks, its defaults and its paths.
+"""How an extension takes part in loading a config: with its checks, its defaults, its paths and its kind of run.
 
 The classes of all sections stay in the core, as plain data. A checkpoint stores every section, and parts of `serve`
 are signed, so a copy of Tessera without an extension must still read them and compute the same hash.
@@ -8,12 +8,18 @@ Every command that reads a config imports each extension's `config_hooks.py`, so
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from operator import attrgetter
+from pathlib import Path
 from typing import Any
 
 from actors.run_events.settings import SettingNotApplied
+from actors.transport.security.identity import Owner
+from checkpoint.format.holdings import Holding
 from checkpoint.format.manifest import Manifest
+from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.config.settings import config_fields
 from orchestrator.environment.output.shareable import shareable
@@ -28,8 +34,67 @@ def if_given(config: RunConfig, reason: str, *keys: str) -> Iterator[SettingNotA
             yield SettingNotApplied.of(key, shareable(value), reason)
 
 
+class RunKind:
+    """The answers for an ordinary run: one user has started it, and knows who takes part."""
+
+    trusts_members = True
+    """Whether what members send and report is taken as it is."""
+    admits_members = False
+    """Whether newcomers come by themselves, read the store, and leave the driver nothing to replace."""
+    stays_on_this_node = False
+    """Whether a site's participants need the node of its command, whatever other nodes Ray has."""
+    max_auto_length = sys.maxsize
+    """The most tokens that `train.seq_len=auto` gives a row."""
+    speaks_of_settings = True
+    """Whether those who read its first lines know the settings by their names."""
+    row_noun = "rows"
+    """What those lines call the items of the data."""
+    start_phrase = "Starting from"
+    """What they say before the name of a pretrained model."""
+
+    def keeps_id_of(self, saved: Mapping[str, Any]) -> bool:
+        """Return whether a run without an id takes that of the checkpoint with these settings, which it resumes."""
+        return False
+
+    def is_sealed_unasked(self, saved: Mapping[str, Any] | None) -> bool:
+        """Return whether its owner is its trustee if it names none. `saved`: the settings of a resumed checkpoint."""
+        return False
+
+    def promised_layers(self, config: RunConfig, store: Store) -> Iterable[Holding]:
+        """Return the layers that keys may have got without a mark in the store. Raises CheckpointError."""
+        return ()
+
+    def equip_founder(self, config: RunConfig, owner: Owner, folder: Path, number: int) -> None:
+        """Add to the folder of an invited founder what it needs beside its ticket. Founders count from 1."""
+
+    def as_joined(self, config: RunConfig, own_keys: Collection[str]) -> RunConfig:
+        """Return the config of a machine that has come with a ticket, and whose user has named these settings."""
+        # The owner may add sources to the mix later, and must not make this machine read its own files for that.
+        return replace(config, data=replace(config.data, urls_only=True))
+
+    def without_corpus_line(self, config: RunConfig) -> str:
+        """Return what the user of such a machine hears if it cannot read its `data.source`."""
+        return "This machine computes without the run's text, which it does not need."
+
+    def unfinished_line(self, config: RunConfig) -> str:
+        """Return the last line of a site that ends before its run; nothing to name the newest checkpoint instead."""
+        return ""
+
+
 class ConfigExtension:
     """What an extension adds to the settings. Every config passes through it, so it decides whether to act."""
+
+    def run_kind(self, config: RunConfig) -> RunKind | None:
+        """Return the kind of this run, if it is one of the extension's."""
+        return None
+
+    def renewal_advice(self, settings: Mapping[str, Any], issuer: str) -> str:
+        """Return what to do about an expired ticket with these settings, beside asking for another one."""
+        return ""
+
+    def lost_without_driver(self, config: RunConfig) -> Iterable[str]:
+        """Return a clause for each of its services that pauses while a site has no driver."""
+        return ()
 
     def defaults(self, config: RunConfig) -> Mapping[str, object]:
         """Return the defaults that follow from the other settings, by key. What the user has named stays."""
@@ -66,3 +131,9 @@ class ConfigExtension:
 
 
 CONFIG_EXTENSIONS: Hook[ConfigExtension] = Hook("orchestrator", "config_hooks", "EXTENSION")
+
+
+def kind_of_run(config: RunConfig) -> RunKind:
+    """Return the kind of the run that these settings describe."""
+    kinds = (extension.run_kind(config) for extension in CONFIG_EXTENSIONS.all())
+    return next(filter(None, kinds), RunKind())

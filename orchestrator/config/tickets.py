@@ -22,6 +22,7 @@ from actors.transport.security.vouchers import Voucher
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.s3 import S3Service
 from checkpoint.storage.user_folders import checked_name
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.pasted_ticket import (
     MAX_CHARACTERS,
     PREFIX,
@@ -37,8 +38,6 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 Settings = Mapping[str, Any]
 """Key such as `train.steps` -> value."""
-HOSTED: Settings = {"mesh.hosted": True}
-"""All settings of a club's ticket. The others come with the notice."""
 
 
 def is_ticket(text: str) -> bool:
@@ -88,11 +87,6 @@ class Ticket:
     def expiry(self) -> datetime:
         """The time after which it admits no new machine, in UTC. Raises ValueError."""
         return EPOCH + timedelta(seconds=self.use_by) if self.use_by else self.voucher.expiry
-
-    @property
-    def is_hosted(self) -> bool:
-        """Whether it is for a club. It then has no other settings: the host's notices have those."""
-        return self.settings.get("mesh.hosted") is True
 
     def encode(self) -> str:
         """Return the ticket as a text without spaces."""
@@ -168,7 +162,8 @@ class Ticket:
             raise ConfigError(
                 f"This ticket is damaged ({error}). Copy it again, from its first to its last character."
             ) from None
-        renewal = f" If you have used it here, {ticket.addresses[0][0]} adds --renew." if ticket.is_hosted else ""
+        issuer, _ = ticket.addresses[0]
+        renewal = "".join(extension.renewal_advice(ticket.settings, issuer) for extension in CONFIG_EXTENSIONS.all())
         check_dates(run_id, beginning, expiry, lambda: is_renewed(ticket), renewal)
         return ticket
 

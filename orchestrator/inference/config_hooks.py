@@ -39,6 +39,13 @@ class ServingSettings(ConfigExtension):
                     f"{key}.tensor_parallel, or more replicas."
                 )
 
+    def lost_without_driver(self, config: RunConfig) -> Iterator[str]:
+        """The driver starts the evaluations, and has the gateway."""
+        if config.telemetry.eval_tasks:
+            yield "no evaluation runs"
+        if config.serve.answers:
+            yield "its API does not answer"
+
     def unused_settings(self, config: RunConfig) -> Iterator[SettingNotApplied]:
         """A club serves its model after the training, so there the section `serve` always has a use."""
         serve = config.serve

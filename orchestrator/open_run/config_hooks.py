@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
-from actors.participant.storage.state_dir import owner_folder
+from actors.participant.storage.state_dir import DOOR, owner_folder
 from actors.run_events.settings import SettingNotApplied
 from actors.steps.shared.setup import StepSections
 from actors.transport.connections.address import split_address
+from actors.transport.security.identity import Owner
+from actors.transport.security.vouchers import Delegate
 from checkpoint.format.manifest import Manifest
-from orchestrator.config.extension import ConfigExtension, if_given
+from orchestrator.config.extension import ConfigExtension, RunKind, if_given
 from orchestrator.config.job_files import ONLY_A_COPY, check_outside_job
 from orchestrator.config.paths import absolute_folder, absolute_url
 from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.addresses import is_off_this_machine
+from orchestrator.telemetry.format.style import ReportStyle
 from sharding.train_config import LostStagePolicy
 
 _OF_THE_PAGE = ("url", "title", "description", "lab", "contact", "data", "license", "reward")
@@ -23,8 +28,43 @@ _HOLDERS = 2
 """With two, every open stage outlives its contributors and one founder's machine, and a dispute has a judge."""
 
 
+class OpenRun(RunKind):
+    """A run that strangers may join. See `RunKind` for what each answer means."""
+
+    trusts_members = False
+    admits_members = True
+
+    def keeps_id_of(self, saved: Mapping[str, Any]) -> bool:
+        """The public line names the run, and has to outlive a resume."""
+        return _is_open(saved)
+
+    def is_sealed_unasked(self, saved: Mapping[str, Any] | None) -> bool:
+        """An open run that has begun plain stays so, since its machines might lose a key."""
+        return saved is None or not _is_open(saved)
+
+    def equip_founder(self, config: RunConfig, owner: Owner, folder: Path, number: int) -> None:
+        """Each founder's site may keep a door, which hands out tickets as a delegate."""
+        if not (folder / DOOR).exists():
+            Delegate.create(owner, f"{DOOR}{number}", config.run_id, folder / DOOR, separate=True)
+
+
+def _is_open(saved: Mapping[str, Any]) -> bool:
+    return bool(saved.get("layout", {}).get("reserved_stages"))
+
+
 class OpenRunSettings(ConfigExtension):
     """See `ConfigExtension` for when each method is called."""
+
+    def run_kind(self, config: RunConfig) -> RunKind | None:
+        """Reserving a stage opens the others."""
+        return OpenRun() if config.layout.reserved_stages else None
+
+    def lost_without_driver(self, config: RunConfig) -> Iterator[str]:
+        """The driver keeps the door, and writes the page."""
+        if config.layout.reserved_stages:
+            yield "nobody can join with its public line"
+        if config.public.page:
+            yield "the public page is not updated"
 
     def defaults(self, config: RunConfig) -> Mapping[str, object]:
         """Strangers come and go, so the run must neither wait for them nor depend on what they hold."""
@@ -123,3 +163,8 @@ def _is_own(manifest: Manifest) -> bool:
 
 
 EXTENSION = OpenRunSettings()
+
+
+def report_style(settings: Mapping[str, Any]) -> ReportStyle | None:
+    """Return the style of an open run's report."""
+    return ReportStyle(shows_all_settings=True) if _is_open(settings) else None

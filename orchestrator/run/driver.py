@@ -50,7 +50,7 @@ from orchestrator.environment.output.standard_streams import others_write_to, wr
 from orchestrator.run.attach import LivingSite, find_living_site
 from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
 from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
-from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss, resumed_open_run
+from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss, resumed_run_id
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store, continued_claim
 from orchestrator.run.cluster.address import ClusterUnreachableError
@@ -168,7 +168,7 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
         return EXIT_CODES["finished"]
     config = with_store(config, say)
     if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
-        config = dataclasses.replace(config, run_id=resumed_open_run(config) or config.run_id)
+        config = dataclasses.replace(config, run_id=resumed_run_id(config) or config.run_id)
     start = resolve_checkpoint(config, news.append, say=say)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if local:

@@ -115,7 +115,7 @@ class Telemetry:
         telemetry = cls(report, participants, clock=clock)
         if record:
             telemetry.record(folder, resume=resume)
-        is_plain = report.is_hosted and not config.verbose  # a member finds the plots through her own page
+        is_plain = not (report.style.announces_page or config.verbose)
         if config.live_page:
             page = partial(LivePage, report, config.live_page_port)
             telemetry.add("live page", page if is_plain else lambda: _announced(page(), console))

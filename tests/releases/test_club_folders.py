@@ -15,6 +15,7 @@ from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
 from orchestrator.club.formats.notice import stored_notice
+from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.config.tickets import Ticket
 from tests.releases.clubs import HOST, INVITED, MOMENTS, PEOPLE, site_folder, state_home, unpack_club
 
@@ -37,7 +38,7 @@ def test_notices_votes_and_tickets_open(moment, homes):
         vote = AcceptorFile(site / name / "vote", "club").read()
         assert vote.decision.view.member(Identity.load_or_create(site / name).peer_id).name == name
         assert vote.decision.level == 11
-    assert Ticket.decode((homes[INVITED] / "ticket.txt").read_text().strip()).is_hosted
+    assert is_of_club(Ticket.decode((homes[INVITED] / "ticket.txt").read_text().strip()).settings)
 
 
 def test_the_newest_checkpoint_is_proven_whole_and_sealed_for_the_keys(moment, homes, monkeypatch):

@@ -15,6 +15,7 @@ from checkpoint.sealing import mailbox
 from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.club.folder.remembered import remembered_join
+from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.club.log.head import later_head, stored_head
 from orchestrator.config.tickets import Ticket
 from tests.orchestrator.club.homes import Homes, Machines
@@ -45,7 +46,7 @@ def test_each_member_has_the_proven_log_a_vote_and_a_key_of_the_whole_checkpoint
         assert StoredRuns(kept.store).doubt(manifest, str) is None
         assert str(KeyFolder.load(OWNER if name == HOST else name).key.public) in manifest.seal.trustees
     assert stage_copies(manifest, disks) == (2, 2, 2)
-    assert Ticket.decode((homes.folders[INVITED] / "ticket.txt").read_text()).is_hosted
+    assert is_of_club(Ticket.decode((homes.folders[INVITED] / "ticket.txt").read_text()).settings)
 
 
 def test_the_report_the_files_and_the_backup_open(homes, capsys):

@@ -110,10 +110,10 @@ def borrows_template(config: RunConfig, tokenizer: Tokenizer) -> bool:
 def _has_other_tokenizer(config: RunConfig) -> bool:
     """Whether the run uses another tokenizer than that of its pretrained model or adapter.
 
-    In a club or with a ticket, `data.tokenizer` may only name a copy of the pretrained model's own.
+    At a site that is told how its run starts, `data.tokenizer` may only name a copy of the pretrained model's own.
     """
     model = config.model
-    if config.mesh.hosted or config.mesh.has_ticket:
+    if not config.site.chooses_start:
         return False
     return bool(model.pretrained) and config.data.tokenizer not in (model.pretrained, model.adapter)
 

@@ -35,6 +35,7 @@ from orchestrator.artifacts.trustee.key_folder import (
 from orchestrator.artifacts.trustee.rules import Policy
 from orchestrator.artifacts.trustee.service import Trustee, answering
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.loading import config_hash
 from orchestrator.config.roster import ROSTER, Sealing, read_roster
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -84,9 +85,8 @@ def _sealed_by_default(config: RunConfig, resumed: Manifest | None) -> Checkpoin
         if sealing is None:
             return replace(settings, threshold=0)
         return replace(settings, trustees=list(sealing.trustees or [OWNER]), threshold=sealing.threshold)
-    # An earlier release has begun it plain, perhaps on machines that would lose a key.
-    stays_plain = resumed is not None and saved_settings(resumed).get("layout", {}).get("reserved_stages")
-    return replace(settings, trustees=[OWNER]) if config.layout.reserved_stages and not stays_plain else settings
+    saved = saved_settings(resumed) if resumed is not None else None
+    return replace(settings, trustees=[OWNER]) if kind_of_run(config).is_sealed_unasked(saved) else settings
 
 
 def sealed_for_sites(config: RunConfig, folder: Path) -> RunConfig:

@@ -11,6 +11,7 @@ from rich.console import Console
 
 from orchestrator.cli.commands.join import JoinPart, JoinRequest, flag_settings
 from orchestrator.cli.declaring import Commands
+from orchestrator.club.formats.tickets import is_of_club
 
 if TYPE_CHECKING:
     from orchestrator.config.tickets import Ticket
@@ -73,7 +74,7 @@ class _Membership(JoinPart):
         return host_command(arguments, console, ThisMachine(options.command_line))
 
     def join_with_ticket(self, ticket: Ticket, request: JoinRequest, command_line: str, console: Console) -> int | None:
-        if not ticket.is_hosted:
+        if not is_of_club(ticket.settings):
             return None
         from orchestrator.club.operate.hosted_join import join_hosted
 

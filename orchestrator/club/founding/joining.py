@@ -29,6 +29,7 @@ from orchestrator.club.folder.stored_state import (
 )
 from orchestrator.club.formats.approval import approval_code, approval_lines, unapproved_keys
 from orchestrator.club.formats.notice import Notice
+from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.club.founding.corpus import check_copy, check_present, names_corpus
 from orchestrator.club.founding.declarations import (
     lab_named,
@@ -81,7 +82,7 @@ def declare_lab(
     """
     first = tickets[0]
     name = lab_of(first.name)
-    if not all(one.is_hosted and (one.run_id, lab_of(one.name)) == (first.run_id, name) for one in tickets):
+    if not all(is_of_club(one.settings) and (one.run_id, lab_of(one.name)) == (first.run_id, name) for one in tickets):
         raise ConfigError("--sites needs the tickets of one lab, as `tessera host --sites` writes them.")
     host = first.addresses[0][0]
     begun = f"The training of {first.run_id} has begun, so no founding follows on a declaration."

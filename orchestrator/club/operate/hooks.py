@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import yaml
 from rich.console import Console
 
 from actors.interface.status import MeshStatus
@@ -18,6 +19,7 @@ from orchestrator.config.run_config import RunConfig
 
 if TYPE_CHECKING:
     from orchestrator.run.doctor.finding import Finding
+    from orchestrator.run.operate.ticket import TicketTerms
 
 
 def status_lines(run_id: str, status: MeshStatus) -> Iterable[str]:
@@ -27,6 +29,16 @@ def status_lines(run_id: str, status: MeshStatus) -> Iterable[str]:
     from orchestrator.club.switching import status as cuts
 
     return cuts.status_lines(run_id)
+
+
+def ticket_terms(config_text: str, is_for_site: bool) -> TicketTerms | None:
+    """Return the terms of a club's ticket, whose holder gets the settings with the notice; None for another run."""
+    if not yaml.safe_load(config_text)["mesh"].get("hosted"):
+        return None
+    from orchestrator.club.formats.tickets import HOSTED
+    from orchestrator.run.operate.ticket import TicketTerms
+
+    return TicketTerms(HOSTED)
 
 
 def show_stored_status(run_id: str, via: str, *, as_json: bool, watch: bool, console: Console) -> bool:

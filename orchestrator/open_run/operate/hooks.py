@@ -1,4 +1,4 @@
-"""What open runs add to the answers of `tessera status`, `set` and `revoke`."""
+"""What open runs add to the answers of `tessera status`, `set`, `ticket` and `revoke`."""
 
 from __future__ import annotations
 
@@ -6,12 +6,18 @@ import contextlib
 import difflib
 from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+import yaml
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import DOOR
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.plain_names import visible
 from sharding.plan.steering import MIX, Change
+
+if TYPE_CHECKING:
+    from orchestrator.run.operate.ticket import TicketTerms
 
 
 def credit_line(folder: Path) -> str:
@@ -28,6 +34,17 @@ def change_warnings(config: RunConfig, change: Change) -> list[str]:
     from orchestrator.open_run.admission.preflight import source_warning
 
     return [warning for entry in change.values.get(MIX, ()) if (warning := source_warning(entry["source"]))]
+
+
+def ticket_terms(config_text: str, is_for_site: bool) -> TicketTerms | None:
+    """Return the terms of a contributor, who gets no store; None for a founder, and in a closed run."""
+    if is_for_site or not yaml.safe_load(config_text)["layout"].get("reserved_stages"):
+        return None
+    from orchestrator.run.operate.ticket import TicketTerms
+    from orchestrator.run.participants.run_settings import shared_settings
+
+    note = "This run is open, so the ticket makes a contributor. With --site, it makes a founder."
+    return TicketTerms(shared_settings(config_text), [note], has_own_share=True)
 
 
 def ban_remarks(names: Sequence[str], taking_part: set[str], status: MeshStatus, owner_folder: Path) -> dict[str, str]:

@@ -235,7 +235,7 @@ def with_trained_length(config: RunConfig, manifest: Manifest) -> RunConfig:
     """Let a model keep its context when it goes on with shorter rows of other data."""
     saved = saved_settings(manifest)
     trained = max(saved.get("model", {}).get("max_positions", 0), saved.get("train", {}).get("seq_len", 0))
-    if config.mesh.hosted or trained <= max(config.model.max_positions, config.train.seq_len):
+    if trained <= max(config.model.max_positions, config.train.seq_len):
         return config
     return dataclasses.replace(config, model=dataclasses.replace(config.model, max_positions=trained))
 

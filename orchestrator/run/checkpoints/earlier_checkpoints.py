@@ -39,7 +39,7 @@ def with_earlier_checkpoints(
         is_named: whether the user has asked for this very checkpoint.
     """
     settings = replace(config.checkpoint, continued=[], spared=[])
-    if not config.site.trains or config.mesh.hosted:  # a club has one run id, and pins its versions
+    if not config.site.trains:
         return config
     best = resumed.best
     if best and best.checkpoint and config.train.tracks_best and (why := why_not_comparable(resumed, config)):

@@ -19,6 +19,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import RunConfig
 from orchestrator.telemetry.format.text import size
 
@@ -55,9 +56,8 @@ def show_checkpoint(
     url = config.checkpoint.url
     commit = final_commit(config, events) if finished else last_commit
     problem = why_not_saved(events, commit)
-    if config.mesh.hosted and not finished:  # snapshots have the steps after its last checkpoint
-        again = "continues the training" if config.site.trains else "serves the model again"
-        say_model(console, f"The same command {again}.")
+    if not finished and (line := kind_of_run(config).unfinished_line(config)):
+        say_model(console, line)
         return True
     if not has_store(config):
         say_model(console, _not_kept(config, events))
@@ -132,7 +132,7 @@ def _best_line(last: Manifest) -> str:
 
 def has_store(config: RunConfig) -> bool:
     """Whether a run has a place for checkpoints. A sealed one is not its guests'."""
-    if config.checkpoint.is_sealed and not (config.site.manages or config.mesh.hosted):
+    if config.checkpoint.is_sealed and not config.site.role.has_sealed_store:
         return False
     return bool(config.checkpoint.url)
 

@@ -25,7 +25,7 @@ def given_up(config: RunConfig, asked: CheckpointConfig) -> list[StepsGivenUp]:
     """
     settings = config.checkpoint
     resumed = settings.resumed
-    if resumed is None or not settings.url or not config.site.trains or config.mesh.hosted:
+    if resumed is None or not settings.url or not config.site.trains:
         return []
     if asked.resume == asked.url and asked.resume_commit is None:  # newer ones are reported as unusable
         return []

@@ -41,6 +41,7 @@ from orchestrator.artifacts.saved.changed_settings import (
 from orchestrator.artifacts.saved.choice import choose_checkpoint
 from orchestrator.artifacts.trustee.sealed_run import owner_of, threshold_change, with_trustees
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.paths import with_one_spelling
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.fingerprint import has_same_documents
@@ -267,7 +268,7 @@ def _check_not_ended(config: RunConfig, manifest: Manifest, updates: int, last_s
             f"checkpoint.resume: commit {commit} is not before the end of the run. "
             f"Set train.steps to more than {updates}."
         )
-    takes_newest = is_own and settings.resume_commit is None and not config.mesh.hosted
+    takes_newest = is_own and settings.resume_commit is None
     if manifest.ends_early and takes_newest and is_same_training(manifest, config):
         raise AlreadyFinishedError(
             f"checkpoint.resume: the training has stopped early, at commit {commit}. "
@@ -293,19 +294,20 @@ def chosen_checkpoint(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
 
 
-def resumed_open_run(config: RunConfig) -> str:
-    """Return the id of the open run that a config resumes, which it keeps for its public line; otherwise empty."""
-    if config.layout.reserved_stages and config.checkpoint.resume and config.site.trains:
+def resumed_run_id(config: RunConfig) -> str:
+    """Return the id of the run that a config resumes, if its kind of run keeps that; otherwise nothing."""
+    kind = kind_of_run(config)
+    if kind.admits_members and config.checkpoint.resume and config.site.trains:
         with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
             manifest, _ = chosen_checkpoint(config, frozenset())
-            return manifest.run if saved_settings(manifest)["layout"]["reserved_stages"] else ""
+            return manifest.run if kind.keeps_id_of(saved_settings(manifest)) else ""
     return ""
 
 
 def resumed_loss(config: RunConfig) -> float | None:
     """Return the loss at the checkpoint that a run resumes from; None if it is not known for the run's data."""
     settings = config.checkpoint
-    if settings.resumed is None or not config.site.manages or config.layout.reserved_stages:  # strangers report losses
+    if settings.resumed is None or not config.site.manages or not kind_of_run(config).trusts_members:
         return None
     try:
         manifest = load_manifest(Store.open(settings.resume), settings.resumed)

@@ -104,7 +104,7 @@ def with_earlier_rows(config: RunConfig, fingerprint: str = "") -> RunConfig:
     With a `fingerprint`, only if that is the checkpoint's. Otherwise the caller asks `continues_rows`.
     """
     train = config.train
-    if not (config.checkpoint.resume and config.site.chooses_start) or config.mesh.hosted or train.auto_seq_len:
+    if not (config.checkpoint.resume and config.site.chooses_start) or train.auto_seq_len:
         return config
     with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
         manifest, _ = chosen_checkpoint(config, frozenset())
@@ -127,7 +127,7 @@ def with_earlier_split(config: RunConfig, on_build: Callable[[], None]) -> RunCo
     data = config.data
     is_asked = config.checkpoint.resume and data.validation and data.is_here and not data.fingerprint
     may_choose = site.starts_all or holdout is not None
-    if not (is_asked and may_choose and site.trains) or config.mesh.hosted:
+    if not (is_asked and may_choose and site.trains and site.chooses_start):
         return config
     found = config
     with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says why

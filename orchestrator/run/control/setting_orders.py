@@ -11,7 +11,7 @@ from typing import Any
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.membership_messages import MAX_SETTINGS_BYTES
 from orchestrator.config.checks import run_shape
-from orchestrator.config.extension import CONFIG_EXTENSIONS
+from orchestrator.config.extension import CONFIG_EXTENSIONS, kind_of_run
 from orchestrator.config.given import from_argument, has_reference, verbatim
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.resolution import check_filled, resolved, values_by_key
@@ -161,7 +161,7 @@ def _mix(config: RunConfig, sources: Sequence[MixedSource], say: Callable[[str],
         tokens = opener.added_source(entry)
         if tokens.description.tokenizer != config.data.tokenizer_hash:
             raise ConfigError(f"data.mix: '{one.source}' has the ids of another tokenizer than the run.")
-        if config.layout.reserved_stages and "://" in one.source and not covers_blocks(identity(tokens)):
+        if not kind_of_run(config).trusts_members and "://" in one.source and not covers_blocks(identity(tokens)):
             raise ConfigError(f"data.mix: contributors could not check '{one.source}'. Use `tessera tokenize` on it.")
         if twin := next((other for other in mix if other["fingerprint"] == identity(tokens)), None):
             raise ConfigError(f"data.mix: '{twin['source']}' and '{one.source}' have the same data. Name it once.")

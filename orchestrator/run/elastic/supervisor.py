@@ -20,6 +20,7 @@ from actors.run_events.driver import NewcomerFailed
 from actors.run_events.nodes import RunningSmaller
 from actors.run_events.run_end import RESTART
 from actors.transport.security.identity import Owner
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.cluster.machines import NODE_ID, Machine, describe, machines, reserve
 from orchestrator.run.cluster.memory_check import RecomputingNeededError
@@ -74,7 +75,7 @@ def is_supervised(config: RunConfig, *, has_own_cluster: bool) -> bool:
 
     Several sites and open runs have others who decide on that, and a simulation's schedule has to be all that happens.
     """
-    is_plain = config.site.starts_all and config.site.trains and not config.layout.reserved_stages
+    is_plain = config.site.starts_all and config.site.trains and not kind_of_run(config).admits_members
     can_change = not has_own_cluster or config.grows
     return is_plain and can_change and not (config.faults or config.churn)
 

@@ -12,6 +12,7 @@ from actors.participant.storage.state_dir import owner_folder_at
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import Owner
 from orchestrator.artifacts.verification.proven_run import DecisionChain, proofs_of
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import RunConfig
 from orchestrator.environment.output.working_folder import restore_working_folder
 from orchestrator.run.control.kept_changes import ChangeKeeper
@@ -45,7 +46,8 @@ def features_of(context: DriverContext) -> Iterator[Feature]:
     is_mirrored = bool(config.checkpoint.copies) if context.has_attached else not context.has_own_cluster
     if is_mirrored and may_keep_on_nodes(config):
         yield MirroredCheckpoints(context)
-    needs_common_store = site.starts_all and site.trains and (config.checkpoint.is_sealed or config.layout.reserved)
+    has_other_readers = config.checkpoint.is_sealed or kind_of_run(config).admits_members
+    needs_common_store = site.starts_all and site.trains and has_other_readers
     if needs_common_store and not (context.has_own_cluster or context.has_attached):
         yield CommonStore(context)
     for extension in RUN_EXTENSIONS.all():

@@ -26,7 +26,7 @@ from actors.interface.config import MeshConfig
 from actors.interface.listen_address import NOWHERE
 from actors.membership.view import Member
 from actors.messaging.gossip_driver import read_saved
-from actors.participant.storage.state_dir import DECLARED_BOX, joined_folder
+from actors.participant.storage.state_dir import joined_folder
 from actors.run_events.participant import LanUnusable
 from actors.transport.connections.address import is_loopback, join_address, split_address
 from actors.transport.connections.proxy import use_proxy
@@ -35,6 +35,7 @@ from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from actors.transport.security.succession import Succession
 from checkpoint.format.errors import StoreError
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.given import from_argument, verbatim
 from orchestrator.config.home_threads import with_most_cores
 from orchestrator.config.loading import load, plain_values
@@ -106,7 +107,7 @@ def prepare(ticket: Ticket) -> Path:
         ticket.voucher.redeem(identity, authority)
     elif authority.decode() in Succession.load(identity.folder).authorities:  # the club has a new host since
         return folder
-    elif ticket.is_hosted and identity.ca_path.read_bytes() != authority:  # people's names repeat, unlike random ones
+    elif identity.ca_path.read_bytes() != authority:  # names of runs and of people repeat
         raise ConfigError(
             f"This machine is already {ticket.name} in another run called {ticket.run_id}: ask for a ticket with "
             f"another name, or move {folder} away if that run is over."
@@ -137,7 +138,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     for setting in settings:
         check_free(NEW_NAMES.get(key, key) for key in from_argument(setting))
     ranks: dict[str, Any] = {}
-    if ticket.is_hosted and not ticket.data.vocab_size:  # only the host's notice says which model it is
+    if not ticket.data.vocab_size:  # its holder hears later which model it is
         settings = [one for one in settings if not from_argument(one).keys() & set(SOURCE)]
         settings, ranks = _without_ranks(settings)
     allowed = STORE_SETTINGS if ticket.settings.get("checkpoint.trustees") else ()
@@ -166,16 +167,17 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str], listen
     config = load(None, given, stored=[shared, verbatim({"mesh": site})], defaults=defaults)
     config = dataclasses.replace(config, local=dataclasses.replace(config.local, **ranks))
     use_proxy(config.mesh.proxy)
-    if ticket.adapts or ticket.is_hosted:
-        config = with_most_cores(config, {NEW_NAMES.get(key, key) for key in own})
+    own_keys = {NEW_NAMES.get(key, key) for key in own}
+    if ticket.adapts:
+        config = with_most_cores(config, own_keys)
+    config = kind_of_run(config).as_joined(config, own_keys)
     known = ticket.data
-    data = dataclasses.replace(config.data, urls_only=not ticket.is_hosted)  # a club's mix does not change
     config = dataclasses.replace(
         config,
         run_id=ticket.run_id,
         mesh=dataclasses.replace(config.mesh, listen=listen) if listen else _with_addresses(config.mesh, ticket),
         model=dataclasses.replace(config.model, vocab_size=known.vocab_size),
-        data=dataclasses.replace(data, fingerprint=known.fingerprint, tokenizer_hash=known.tokenizer_hash),
+        data=dataclasses.replace(config.data, fingerprint=known.fingerprint, tokenizer_hash=known.tokenizer_hash),
     )
     check_places(config, OF_A_RUN)
     return with_absolute_paths(config)
@@ -253,14 +255,7 @@ def with_corpus_if_there(config: RunConfig, console: Console) -> RunConfig:
         resolve_data(dataclasses.replace(config, data=dataclasses.replace(config.data, kept_tokens="")))
     except ValueError as error:
         data = dataclasses.replace(config.data, source=NO_CORPUS)
-        # A friend's own file is no copy of the club's text, but a lab's is meant to be one.
-        is_other_text = bool(config.data.kept_tokens) and not (config.site.folder / DECLARED_BOX).exists()
-        text = "This machine computes without the run's text, which it does not need."
-        if config.mesh.hosted and not (config.model.is_pretrained or is_other_text):
-            text = "This machine cannot use its data.source, and gets each step's tokens from those who have the data."
-        elif config.mesh.hosted:
-            text = "This machine's data.source is not learned. Offer the file to the club on your page."
-        console.print(f"{text} Why it has none: {error}")
+        console.print(f"{kind_of_run(config).without_corpus_line(config)} Why it has none: {error}")
         return dataclasses.replace(config, data=data)
     if config.data.source == NO_CORPUS:
         return config

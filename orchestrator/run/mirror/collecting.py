@@ -17,6 +17,7 @@ from checkpoint.storage.urls import local_path
 from orchestrator.artifacts.saved.changed_settings import saved_settings
 from orchestrator.artifacts.saved.choice import MODELS
 from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.own_training import is_same_training
 from orchestrator.run.checkpoints.store_choice import is_last_checkpoint
@@ -37,7 +38,7 @@ def may_keep_on_nodes(config: RunConfig) -> bool:
     """
     if is_local_cluster(config.ray.address or os.environ.get("RAY_ADDRESS", "")):
         return False
-    return config.site.starts_all and not (config.checkpoint.is_sealed or config.layout.reserved_stages)
+    return config.site.starts_all and not (config.checkpoint.is_sealed or kind_of_run(config).admits_members)
 
 
 def own_folder(config: RunConfig) -> str:

@@ -18,6 +18,7 @@ from rich.text import Text
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import joined_folders
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.standard_streams import has_reader
@@ -157,15 +158,11 @@ def missing_without_driver(config: RunConfig, seconds: float) -> str:
     text = f"This site has had no driver for {about(seconds)}. The run goes on"
     if config.site.returns:
         return f"{text}."
-    losses = {
-        "nobody can join with its public line": bool(config.layout.reserved_stages),
-        "the public page is not updated": bool(config.public.page),
-        "no evaluation runs": bool(config.telemetry.eval_tasks),
-        "no trustee here answers for a rollback": config.checkpoint.is_sealed,
-        "its API does not answer": config.serve.answers,
-        "wandb gets no curves": config.telemetry.wandb != "disabled",
-    }
-    missing = [loss for loss, applies in losses.items() if applies]
+    missing = [loss for extension in CONFIG_EXTENSIONS.all() for loss in extension.lost_without_driver(config)]
+    if config.checkpoint.is_sealed:
+        missing.append("no trustee here answers for a rollback")
+    if config.telemetry.wandb != "disabled":
+        missing.append("wandb gets no curves")
     if len(missing) > 1:
         text += f", but {', '.join(missing[:-1])}, and {missing[-1]}"
     elif missing:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 import yaml
@@ -21,7 +21,7 @@ from checkpoint.storage.user_folders import absolute_path
 from orchestrator.artifacts.trustee.sealed_run import readers
 from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import HOSTED, Settings, Ticket, reachable_addresses
+from orchestrator.config.tickets import Settings, Ticket, reachable_addresses
 from orchestrator.environment.installation.install_line import install_command
 from orchestrator.run.control.run_connection import connect, is_other_owner, load_owner
 from orchestrator.run.participants.guest_store import shared_service, store_settings
@@ -29,6 +29,7 @@ from orchestrator.run.participants.names import checked_person, free_name, parti
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.secret_arguments import STANDARD_INPUT
 from orchestrator.run.participants.site_shares import site_group
+from sharding.extensions import Hook
 
 ANSWER_S = 10.0
 MAX_MACHINES = 64
@@ -64,6 +65,26 @@ class TicketOptions:
             raise ConfigError("--site is for the run's owner. The tickets of a delegate count for the delegate.")
 
 
+@dataclass(frozen=True)
+class TicketTerms:
+    """What the tickets to a run say, and what their issuer should know of that."""
+
+    settings: Settings
+    notes: Sequence[str] = ()
+    has_own_share: bool = False
+    """Whether each counts for a share of the model of its own, whoever gets it."""
+
+
+_TERMS: Hook[Callable[[str, bool], TicketTerms | None]] = Hook("orchestrator", "operate.hooks", "ticket_terms")
+"""Takes the run's config as YAML, and whether the tickets are for a named site."""
+
+
+def _usual_terms(config_text: str) -> TicketTerms:
+    checkpoint = TypeAdapter(CheckpointConfig).validate_python(yaml.safe_load(config_text)["checkpoint"])
+    notes = [readers(checkpoint)]
+    return TicketTerms(shared_settings(config_text) | store_settings(checkpoint, notes.append), notes)
+
+
 def installation_from(source: str) -> str:
     """Return the command that installs Tessera from `--source`; empty without one. Raises ConfigError."""
     try:
@@ -93,17 +114,12 @@ def print_tickets(options: TicketOptions) -> None:
     taken = {member.name for member in status.participants}
     config = yaml.safe_load(config_text)
     group = secrets.token_hex(8) if options.machines > 1 else ""
-    is_contributor = bool(config["layout"].get("reserved_stages")) and not options.site
-    if is_contributor:
+    offered = (terms_of(config_text, bool(options.site)) for terms_of in _TERMS.all())
+    terms = next(filter(None, offered), None) or _usual_terms(config_text)
+    settings = terms.settings
+    if terms.has_own_share:
         holder = ""
-        sys.stderr.write("This run is open, so the ticket makes a contributor. With --site, it makes a founder.\n")
-    checkpoint = TypeAdapter(CheckpointConfig).validate_python(config["checkpoint"])
-    settings: Settings = HOSTED
-    if is_contributor:
-        settings = shared_settings(config_text)
-    elif not config["mesh"].get("hosted"):
-        sys.stderr.write(f"{readers(checkpoint)}\n")
-        settings = shared_settings(config_text) | store_settings(checkpoint, lambda line: sys.stderr.write(f"{line}\n"))
+    sys.stderr.writelines(f"{note}\n" for note in terms.notes)
     prefix = f"{found.name}_" if isinstance(found, Delegate) else ""
     for _ in range(options.machines):
         taken.add(name := free_name(prefix + person, taken) if person else new_name(connection.run_id, taken, prefix))

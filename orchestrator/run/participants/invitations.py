@@ -14,10 +14,9 @@ from operator import attrgetter
 from pathlib import Path
 
 from actors.membership.view import Member
-from actors.participant.storage.state_dir import DOOR
 from actors.transport.security.identity import Identity, Owner
-from actors.transport.security.vouchers import Delegate
 from orchestrator.artifacts.trustee.sealed_run import invitation_entries, sealed_for_sites
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.roster import DECIDED_BY_DATA, ROSTER, Roster, RunData, read_roster, sealing_in
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import pretrained_settings
@@ -71,8 +70,7 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
     for spec, identity, group, stage, address in zip(specs, identities, groups, stages, addresses, strict=True):
         identity.install(owner.issue(identity.public_key, spec.name, config.run_id, holder=group), owner.ca_pem)
         members.append(Member(identity.peer_id, spec.name, stage, address))
-        if config.layout.reserved_stages and not (door := identity.folder / DOOR).exists():
-            Delegate.create(owner, f"{DOOR}{len(members)}", config.run_id, door, separate=True)
+        kind_of_run(config).equip_founder(config, owner, identity.folder, len(members))
     signature = founding_signature(config.run_id, owner, members)
     config = sealed_for_sites(config, folder)
     sealed = sealing_in(invitation_entries(config, owner.ca_pem))

@@ -26,6 +26,7 @@ from actors.participant.storage.state_dir import delete_owner, owner_folder
 from actors.run_events.base import RunEvent
 from actors.transport.security.identity import Owner
 from orchestrator.artifacts.trustee.sealed_run import announce
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.cluster.machines import reserved_nodes
 from orchestrator.run.cluster.memory_check import check_memory, with_memory_shares
@@ -150,7 +151,7 @@ def launch(
     holders = {place: spec.stage.index for place, spec in enumerate(specs) if spec.is_holder}
     timeout_s = config.ray.placement_timeout_s
     stages = [spec.stage.index for spec in specs] if is_supervised else ()
-    here_only = config.mesh.hosted
+    here_only = kind_of_run(config).stays_on_this_node
     with reserved_nodes(
         needs, timeout_s, show_phase, here=here_only, holders=holders, stages=stages, avoid=avoid
     ) as nodes:

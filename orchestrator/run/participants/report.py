@@ -44,7 +44,7 @@ Watch = Callable[[RunConfig, Path, Telemetry], None]
 
 def report_folder(config: RunConfig, suffix: str = "") -> Path:
     """Return the folder for the report files of a run. All runs of a club have the same id."""
-    suffix += config.telemetry.folder_suffix or "-serve" * (config.mesh.hosted and not config.site.trains)
+    suffix += config.telemetry.folder_suffix
     return Path(config.telemetry.output) / f"{config.run_id}{suffix}"
 
 

@@ -16,9 +16,9 @@ from checkpoint.catalog import newest_good
 from checkpoint.format.errors import CheckpointError, NoCheckpointError
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.load import load_manifest
-from checkpoint.sealing.charter import logged_charters
 from checkpoint.storage.holding_marks import from_marks, in_manifest, marks_of, stored_marks
 from checkpoint.storage.store import Store
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.plan.layer_shares import LayerShares
 
@@ -63,10 +63,8 @@ def held_before(config: RunConfig, report: Callable[[RunEvent], None] = lambda e
     try:
         store = Store.open(settings.resume)
         found = from_marks(stored_marks(store))
-        if config.mesh.hosted and settings.admission == "host":  # such a run asks no seat when it gives out a stage
-            seats = {seat for charter in logged_charters(store) for seat in charter.seats}
-            seated = (Holding.of(seat.key, seat.person, seat.layers) for seat in seats)
-            found += from_marks(marks_of(seated))  # any member can store a charter, and its keys become file names
+        promised = kind_of_run(config).promised_layers(config, store)
+        found += from_marks(marks_of(promised))  # any member may have written their keys, which become file names
         with contextlib.suppress(NoCheckpointError):  # the same command begins a training run, and continues it
             found += in_manifest(load_manifest(store, settings.resumed) if settings.resumed else newest_good(store)[0])
     except CheckpointError as error:

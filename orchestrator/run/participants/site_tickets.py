@@ -17,6 +17,7 @@ from actors.membership.view import Member
 from actors.participant.storage.stable_storage import has_begun
 from actors.transport.security.identity import CERTIFICATE_ERRORS, authority_id, chain_as_der
 from actors.transport.security.vouchers import Voucher
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.roster import ROSTER, Roster, RunData, authorities_in, site_roster, unreadable
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.tickets import check_dates
@@ -60,7 +61,7 @@ def _check_layout(config: RunConfig, roster: Roster) -> None:
     layout = config.layout
     invited = Counter(member.stage for member in roster.members)
     if invited != {stage: layout.replicas + layout.holders_of(stage) for stage in range(layout.stages)}:
-        holders = f", layout.holders={layout.holders}" if layout.reserved_stages else ""
+        holders = f", layout.holders={layout.holders}" if kind_of_run(config).admits_members else ""
         raise ConfigError(
             f"mesh.invitation_dir: {config.site.folder / ROSTER} was made for another layout ({len(roster.members)} "
             f"participants in {len(invited)} stages) than layout.stages={layout.stages}{holders} and "

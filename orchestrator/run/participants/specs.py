@@ -127,8 +127,8 @@ def participant_spec(
     gpus = gpus_per_shard(local, config.ray.gpus_per_shard)
     emulate = settings(config.emulate, name, part.index, replica)
     mesh = config.mesh
-    if mesh.hosted and address is not None and name in config.site.names[1:]:
-        # A lab's second stage has no port of its own, and is a guest also at the host's.
+    if config.site.contacts and address is not None and name in config.site.names[1:]:
+        # Such a site has one port, and only its first participant speaks for it.
         address = ListenAddress(address.host, advertised_host=NOWHERE)
         mesh = replace(mesh, has_ticket=True)
     sections = ParticipantSections.taken_from(config, local=local, emulate=emulate, mesh=mesh)

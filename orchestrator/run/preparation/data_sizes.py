@@ -14,6 +14,7 @@ from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, with_saved_rows
 from orchestrator.config.checks import check
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.fine_tuning import warmup_steps
 from orchestrator.config.roster import invited_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -31,7 +32,7 @@ FEW_HELD_OUT = 30
 USUAL_LENGTH = 2048
 """Packing alone does not make rows longer than this, since memory grows with the length."""
 MAX_LENGTH = 8192
-"""The limit of `auto` for a model that names no context, and in a club, whose members' machines have to hold it."""
+"""The limit of `auto` for a model that names no context."""
 TEXT_LENGTH = 512
 
 
@@ -187,8 +188,8 @@ def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
             wanted = max(wanted, min(TEXT_LENGTH, max(16, corpus.record.tokens // 32)))
         else:
             wanted = max(wanted, int(corpus.index[:, 0].max()) - 1)  # the last token is only a label
-    limit = longest_length(config)
-    if config.mesh.hosted or not config.model.max_positions:
+    limit = min(longest_length(config), kind_of_run(config).max_auto_length)
+    if not config.model.max_positions:
         limit = min(limit, MAX_LENGTH)
     wanted = min(wanted, limit)
     doubled = 2 * wanted + 1

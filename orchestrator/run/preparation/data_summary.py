@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import EXAMPLE_FACTS
 from orchestrator.data.lessons.lesson import LessonPlan
@@ -64,7 +65,7 @@ def data_lines(
         )
         lines.append(f"Validation data: {total}{shortened}. Each validation uses {used:,}{more}.")
         lines += [f"  {line}" for line in reading_lines(own.notes, config.data.validation, own.tokens)]
-    if asked is not None and asked.auto_seq_len and not config.mesh.hosted:
+    if asked is not None and asked.auto_seq_len and kind_of_run(config).speaks_of_settings:
         lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     if asked is not None and asked.epochs:
         earlier = min(begun.updates, train.steps)
@@ -135,7 +136,7 @@ def _lesson_lines(
         lines.append(f"On {_many(plan.ordinary, 'ordinary conversation')}, the model is kept close to its base.")
     if plan.similar:
         lines.append("It is also kept close on your questions about other subjects, so that new answers do not leak.")
-    if asked.auto_seq_len and not config.mesh.hosted:
+    if asked.auto_seq_len and kind_of_run(config).speaks_of_settings:
         lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     return lines
 
@@ -189,7 +190,7 @@ def _source_lines(
     if (counts := found.conversations) is not None:
         rows = found.documents // (1 + found.has_pairs)
         if counts.cut + counts.beyond > MANY_CUT * rows and counts.longest > train.seq_len + 1:
-            what = "examples" if config.mesh.hosted else "rows"
+            what = kind_of_run(config).row_noun
             lines.append(
                 f"Warning: {counts.cut + counts.beyond:,} of {rows:,} {what} are cut or left out, and an answer that "
                 f"is cut does not teach the model to end. {_length_advice(counts.longest - 1, config, asked)}"
@@ -221,9 +222,9 @@ def _length_advice(needed: int, config: RunConfig, asked: TrainConfig) -> str:
 
 
 def _limit(config: RunConfig) -> str:
-    """Return the length of a sample as people know it. A club's members know no settings."""
+    """Return the length of a sample as people know it."""
     length = config.train.seq_len
-    return f"{length:,} tokens" if config.mesh.hosted else f"train.seq_len={length}"
+    return f"train.seq_len={length}" if kind_of_run(config).speaks_of_settings else f"{length:,} tokens"
 
 
 def _size_line(found: DataDescription, limit: str) -> str:

@@ -9,6 +9,7 @@ from rich.console import Console
 
 from orchestrator.artifacts.saved.pretrained_folders import remember_folder
 from orchestrator.artifacts.saved.whole_download import download_model
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count
@@ -109,10 +110,10 @@ def start_lines(config: RunConfig) -> Iterator[str]:
     name = name if model.pretrained else "a pretrained one that this machine does not have"
     trained = "All are trained"
     if adapters:
-        is_plain = config.mesh.hosted and not config.telemetry.verbose
+        is_plain = not (kind_of_run(config).speaks_of_settings or config.telemetry.verbose)
         where = "further ones" if is_plain else f"beside {', '.join(adapted_matrices(model))}"
         trained = f"They are frozen; LoRA of rank {model.lora_rank} trains {count(adapters)} {where}"
-    begins = "The base model is" if config.mesh.hosted else "Starting from"  # a later version starts from another
+    begins = kind_of_run(config).start_phrase
     yield f"{begins} {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
     if model.adapter:
         yield f"It continues the adapter {model.adapter}, with its rank, targets and alpha={model.lora_alpha:g}."

@@ -30,7 +30,7 @@ from orchestrator.data.stored.source_digest import check_complete
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.environment.output.shareable import without_credentials
-from orchestrator.run.checkpoints.resume import resumed_open_run
+from orchestrator.run.checkpoints.resume import resumed_run_id
 from orchestrator.run.checkpoints.resumed_data import (
     continues_rows,
     earlier_ids_fingerprint,
@@ -89,7 +89,7 @@ def resolve_config(
         roster = checked_roster(config)
         invited = roster.members
         config = dataclasses.replace(config, run_id=roster.run_id)
-    config = with_run_id(dataclasses.replace(config, run_id=config.run_id or resumed_open_run(config)))
+    config = with_run_id(dataclasses.replace(config, run_id=config.run_id or resumed_run_id(config)))
     check_schedules(config, invited)
     config = resolve_data(config, console, report_event)
     if console is not None:
@@ -152,8 +152,8 @@ def _tell(
     report_event: Callable[[RunEvent], None] | None,
 ) -> None:
     """Report or print the settings that do not take effect, as far as this site's user has given them."""
-    # A club's host has heard of the shared ones before she gathered the members.
-    is_run_decided = config.mesh.has_ticket or (config.mesh.hosted and not config.site.starts_all)
+    # Whoever has chosen the shared ones has heard of them before the run was founded.
+    is_run_decided = config.mesh.has_ticket or not (config.site.chooses_start or config.site.gathers)
     for note in notes:
         if is_run_decided and is_of_run(note.setting):
             continue

@@ -16,6 +16,7 @@ from markupsafe import Markup
 from orchestrator.environment.output.evaluations import COLUMNS, Figure
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.states import look_of
+from orchestrator.telemetry.format.style import style_of
 from orchestrator.telemetry.format.text import count, layers, loss, loss_unit, moment, share, size
 from orchestrator.telemetry.page.charts import (
     Mark,
@@ -28,7 +29,7 @@ from orchestrator.telemetry.page.charts import (
 )
 from orchestrator.telemetry.page.mesh_picture import mesh_picture
 from orchestrator.telemetry.page.templating import render
-from orchestrator.telemetry.page.tiles import is_hosted, microbatches, tile_rows, trains
+from orchestrator.telemetry.page.tiles import members_return, microbatches, tile_rows, trains
 from orchestrator.telemetry.page.timeline import (
     ACTIVITIES,
     GLYPHS,
@@ -188,7 +189,9 @@ def _banner(report: Mapping[str, Any]) -> _Banner | None:
         return _Banner(text, is_failure=True)
     if not (text := report.get("progress", {}).get("waiting")):
         return None
-    calm = " The run goes on by itself when they are here." * (is_hosted(report) and text.startswith("waiting for"))
+    calm = " The run goes on by itself when they are here." * (
+        members_return(report) and text.startswith("waiting for")
+    )
     return _Banner(f"{text[0].upper()}{text[1:]}.{calm}")
 
 
@@ -254,7 +257,9 @@ def _mesh(report: Mapping[str, Any]) -> _Section:
     average = report["totals"]["averaging_bytes"] / trained if trained else 0
     entries = [("activations and their gradients", "boundary-bytes")]
     entries += [(f"gradient averaging, {size(average)} per step", "averaging-bytes")] if average else []
-    members = [one | {"state": look_of(one["state"], hosted=is_hosted(report))[0]} for one in report["participants"]]
+    members = [
+        one | {"state": look_of(one["state"], hosted=members_return(report))[0]} for one in report["participants"]
+    ]
     picture = mesh_picture(members, speed, mean)
     devices = Counter(one["devices"] for one in report["participants"] if one.get("devices"))
     hint = "; ".join(f"{number} on {name}" for name, number in devices.most_common(MAX_DEVICE_KINDS))
@@ -392,7 +397,7 @@ def _shown_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """Leave out the settings of clubs in a run that has one owner. report.json has all of them."""
     mesh = config.get("mesh", {})
     is_sealed = config.get("checkpoint", {}).get("trustees")
-    if mesh.get("invitation_dir") or is_sealed or config.get("layout", {}).get("reserved_stages"):
+    if mesh.get("invitation_dir") or is_sealed or style_of(config).shows_all_settings:
         return dict(config)
     hidden = OF_CLUBS if mesh.get("remove_voters_after_s") else (*OF_CLUBS, "remove_voters_after_s")
     shown = {name: value for name, value in config.items() if name not in hidden}

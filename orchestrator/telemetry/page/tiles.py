@@ -10,6 +10,7 @@ from typing import Any
 from orchestrator.data.lessons.scores import reported_scores
 from orchestrator.telemetry.format.padding import padding_remark
 from orchestrator.telemetry.format.states import ABSENT, group_name
+from orchestrator.telemetry.format.style import style_of
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
 
 MAX_TILES = 6
@@ -44,9 +45,9 @@ def tile_rows(report: Mapping[str, Any]) -> list[list[Tile]]:
     return [row[:MAX_TILES] for row in rows if row]
 
 
-def is_hosted(report: Mapping[str, Any]) -> bool:
+def members_return(report: Mapping[str, Any]) -> bool:
     """Whether it is normal in this run that members are away."""
-    return bool(report["config"].get("mesh", {}).get("hosted"))
+    return style_of(report["config"]).members_return
 
 
 def trains(report: Mapping[str, Any]) -> bool:
@@ -139,8 +140,7 @@ def _own_work(report: Mapping[str, Any]) -> Tile | None:
     own = sum(counted.get(name, 0) for name in names)
     everyone = sum(counted.values())
     more = f"{share(own / everyone)} of the work in these steps" if everyone else ""
-    if report["config"]["mesh"].get("hosted"):  # a member has one percentage, which also weighs stages and answers
-        more = "your page shows your credit"
+    more = style_of(report["config"]).own_work_note or more
     return Tile("Computed here", count(own), "microbatches", more)
 
 
@@ -163,7 +163,7 @@ def _loss(report: Mapping[str, Any]) -> Tile:
 
 def _speed(report: Mapping[str, Any]) -> Tile:
     totals = report["totals"]
-    if is_hosted(report) and (seconds := report.get("progress", {}).get("training_s")):
+    if members_return(report) and (seconds := report.get("progress", {}).get("training_s")):
         more = f"over {duration(seconds)} of training"
         return Tile("Throughput", count(totals["tokens"] / seconds), "tokens/s", more)
     more = f"over {duration(totals['seconds'])}" if totals["steps"] else ""
@@ -194,7 +194,7 @@ def _participants(report: Mapping[str, Any]) -> Tile | None:
     states = Counter(member["state"] for member in members)
     stages = Counter(member["stage"] for member in members)
     lost = "".join(f", {states[state]} {word}" for state, word in (("dead", "lost"), ("left", "left")) if states[state])
-    if is_hosted(report) and (away := sum(member["state"] in ABSENT for member in members)):
+    if members_return(report) and (away := sum(member["state"] in ABSENT for member in members)):
         lost = f", {away} away"
     plural = "s" if len(stages) > 1 else ""
     return Tile("Participants", str(len(members)), "", f"in {len(stages)} stage{plural}{lost}")

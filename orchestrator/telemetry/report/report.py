@@ -30,6 +30,7 @@ from orchestrator.environment.output.files import Journal, dump, plain, write_at
 from orchestrator.environment.output.shareable import shareable_report
 from orchestrator.telemetry.format.changes import ShownChange, shown_changes
 from orchestrator.telemetry.format.padding import padding_after
+from orchestrator.telemetry.format.style import style_of
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.ledger.cuts import first_era
 from orchestrator.telemetry.page.html import render_page
@@ -206,7 +207,7 @@ class Report:
         self._total_steps = total_steps
         self.first_era = first_era(self._config)
         """What is added to the era of each record of the present run."""
-        self.is_hosted = bool(self._config.get("mesh", {}).get("hosted"))
+        self.style = style_of(self._config)
         self._changes: list[ShownChange] = []
         self.clear()
 
@@ -257,7 +258,7 @@ class Report:
         self._lanes = ParticipantTimelines()
         self._profile = RunProfile(codec_of(self._config))
         self._started = self._clock()
-        self.incidents = IncidentLog(self._started, self._expected, hosted=self.is_hosted)
+        self.incidents = IncidentLog(self._started, self._expected, hosted=self.style.members_return)
         self._ended: float | None = None
         self._outcome: str | None = None
         self._failure = ""

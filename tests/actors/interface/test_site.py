@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from actors.club.site_hooks import HOST, MEMBER
 from actors.interface.config import MeshConfig
-from actors.interface.site import Entry, OnSignal, Site, SiteRole
+from actors.interface.site import GUEST, OPERATOR, PARTNER, OnSignal, Site
 
 INVITED = {"invitation_dir": "keys"}
 IN_CLUB = {**INVITED, "hosted": True, "contacts": ["host:1"], "participants": ["Ada"]}
@@ -13,27 +14,28 @@ WITH_TICKET = {**INVITED, "has_ticket": True, "joins": True, "contacts": ["host:
 
 
 @pytest.mark.parametrize(
-    ("mesh", "entry", "role", "rights", "on_signal"),
+    ("mesh", "role", "rights", "on_signal"),
     [
-        ({}, Entry.LAUNCH, SiteRole.OPERATOR, "founds manages chooses_start", OnSignal.STOP_RUN),
-        (INVITED, Entry.INVITATION, SiteRole.OPERATOR, "founds manages chooses_start", OnSignal.STOP_RUN),
+        ({}, OPERATOR, "starts_all founds manages chooses_start", OnSignal.STOP_RUN),
+        (INVITED, OPERATOR, "is_invited has_roster founds manages chooses_start", OnSignal.STOP_RUN),
         (
             {**INVITED, "participants": ["a"]},
-            Entry.INVITATION,
-            SiteRole.PARTNER,
-            "founds manages chooses_start",
+            PARTNER,
+            "is_invited has_roster founds manages chooses_start",
             OnSignal.GO_AWAY,
         ),
-        (IN_CLUB, Entry.NOTICE, SiteRole.HOST, "founds manages", OnSignal.GO_AWAY),
-        ({**IN_CLUB, "has_ticket": True}, Entry.NOTICE, SiteRole.MEMBER, "founds", OnSignal.GO_AWAY),
-        ({**IN_CLUB, "joins": True}, Entry.TICKET, SiteRole.MEMBER, "", OnSignal.GO_AWAY),
-        (WITH_TICKET, Entry.TICKET, SiteRole.GUEST, "", OnSignal.LEAVE),
+        ({"hosted": True}, HOST, "starts_all gathers founds manages", OnSignal.GO_AWAY),
+        (IN_CLUB, HOST, "has_roster founds manages", OnSignal.GO_AWAY),
+        ({**IN_CLUB, "has_ticket": True}, MEMBER, "has_roster founds", OnSignal.GO_AWAY),
+        ({**IN_CLUB, "joins": True}, MEMBER, "", OnSignal.GO_AWAY),
+        (WITH_TICKET, GUEST, "", OnSignal.LEAVE),
     ],
 )
-def test_a_site_has_only_the_rights_of_its_way_into_the_run(mesh, entry, role, rights, on_signal):
+def test_a_site_has_only_the_rights_of_its_way_into_the_run(mesh, role, rights, on_signal):
     site = Site.of(MeshConfig(**mesh), awaited=2)
-    assert (site.entry, site.role, site.on_signal) == (entry, role, on_signal)
-    assert [right for right in ("founds", "manages", "chooses_start") if getattr(site, right)] == rights.split()
+    assert (site.role, site.on_signal) == (role, on_signal)
+    possible = ("starts_all", "gathers", "is_invited", "has_roster", "founds", "manages", "chooses_start")
+    assert [right for right in possible if getattr(site, right)] == rights.split()
 
 
 @pytest.mark.parametrize(("trains", "awaited"), [(False, 2), (True, 1), (True, 0)])
