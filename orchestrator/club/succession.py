@@ -30,9 +30,8 @@ from orchestrator.club.network.port import bound_host, with_port
 from orchestrator.club.people.governance import Governance, new_host_warning
 from orchestrator.club.system import SYSTEM, System
 from orchestrator.config.given import from_argument
-from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
+from orchestrator.config.tickets import RunData, Ticket
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import SOURCE

@@ -11,8 +11,7 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.formats.tickets import HOSTED
-from orchestrator.config.roster import RunData
-from orchestrator.config.tickets import Ticket
+from orchestrator.config.tickets import RunData, Ticket
 
 
 def hosted_ticket(training: Training, name: str, use_by: int, holder: str) -> Ticket:

@@ -33,6 +33,13 @@ def wrapped(packed: bytes) -> str:
     return PREFIX + base64.urlsafe_b64encode(_checksum(packed) + packed).decode().rstrip("=")
 
 
+def unwrapped(text: str) -> bytes:
+    """Return the content of a text that `wrapped` has made, and nobody has pasted. Raises ValueError."""
+    if not (packed := text.startswith(PREFIX) and _packed(text.removeprefix(PREFIX))):
+        raise ValueError("characters of a ticket are missing or changed")
+    return packed
+
+
 def version_in(text: str) -> int | None:
     """Return the format version in the first ticket prefix of a text, even if that ticket is truncated."""
     found = _BEGINNING.search(next(_readings(text)))

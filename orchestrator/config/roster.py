@@ -1,7 +1,7 @@
-"""The roster: what the tickets of a run's founders have in common, and the file in which a site keeps that.
+"""The roster: the list of a run's founders, which the owner has signed, and the file in which a site keeps that.
 
-Like any ticket, it has the run's id, its data, some settings and addresses. It also has the founders' keys and stages,
-which the owner has signed. It has no secret: a founder's credential is in a folder of its name, beside the roster.
+An invitation is a roster with a ticket for each founder. The file has no secret: a founder's key is in a folder of its
+name beside it, into which its ticket has been redeemed.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.tickets import Settings, Ticket, ticket_text
 from orchestrator.migrations.rosters import converted, is_unsigned_format
 
 ROSTER = "roster.json"
 """The roster's file in a site's folder."""
-VERSION = 2
+VERSION = 3
 """The format that is written. `orchestrator/migrations/rosters.py` reads the earlier ones."""
 DECIDED_BY_DATA = (
     "train.seq_len",
@@ -42,23 +43,6 @@ DECIDED_BY_DATA = (
     "model.separator_id",
 )
 """The settings that a site without the corpus cannot work out. All are numbers or booleans."""
-
-
-@dataclass(frozen=True)
-class RunData:
-    """What a ticket says about the run's data, for sites that have another corpus or none."""
-
-    fingerprint: str
-    """`data.fingerprint`."""
-    vocab_size: int
-    """The vocabulary size of the model."""
-    tokenizer_hash: str
-    """`data.tokenizer_hash`."""
-
-    @classmethod
-    def of(cls, config: RunConfig) -> RunData:
-        """Return what a config says, once it is resolved or has been filled from a ticket."""
-        return cls(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
 
 
 @dataclass(frozen=True)
@@ -84,13 +68,20 @@ class Roster:
     """The run's founders. Only an invitation has their addresses."""
     signature: str = ""
     """The owner's signature of the run id and of the members' keys, stages and names, in hex."""
-    data: RunData | None = None
-    """None only in the invitations of the first release."""
-    settings: dict[str, Any] = field(default_factory=dict)
-    """By keys such as `train.steps`. A site takes only those that its own config leaves to the data or the model."""
     sealed: Sealing | None = None
+    tickets: dict[str, str] = field(default_factory=dict)
+    """The text of each founder's ticket, by its name. Founders that have come with tickets of their own have none."""
     version: int = VERSION
     """The format in which it was stored."""
+
+    def ticket_of(self, name: str) -> Ticket:
+        """Return a founder's ticket, unchecked. Raises ValueError."""
+        if name not in self.tickets:
+            raise ValueError(f"it has no ticket for {name}")
+        ticket = Ticket.from_stored(self.tickets[name])
+        if (ticket.run_id, ticket.name) != (self.run_id, name):
+            raise ValueError(f"the ticket of {name} is for another participant or run")
+        return ticket
 
     def is_signed_by(self, authority: bytes) -> bool:
         """Return whether the owner with this PEM certificate has signed the founders."""
@@ -133,7 +124,7 @@ def site_roster(config: RunConfig) -> Roster:
         return read_roster(site.folder, verify=site.is_invited)  # a notice was verified when it arrived
     own = [Member("", name, -1, "") for name in site.names]
     others = [Member("", address, 0, address) for address in site.contacts]
-    return Roster(config.run_id, (*own, *others), data=RunData.of(config))
+    return Roster(config.run_id, (*own, *others))
 
 
 def invited_roster(config: RunConfig) -> Roster | None:
@@ -144,10 +135,20 @@ def invited_roster(config: RunConfig) -> Roster | None:
     return None
 
 
-def invited_settings(config: RunConfig) -> Mapping[str, Any]:
-    """Return the settings of the config's invitation; none without a readable one."""
+def founders_ticket(config: RunConfig) -> Ticket | None:
+    """Return a ticket of the config's invitation, for what all of them say of the run; None without a readable one."""
     roster = invited_roster(config)
-    return roster.settings if roster else {}
+    return roster.ticket_of(roster.members[0].name) if roster else None
+
+
+def ticket_settings(config: RunConfig) -> Settings:
+    """Return the settings of the site's tickets that its config does not have yet.
+
+    A pasted ticket makes the whole config, and so has none left. An invited site has a config of its own, and takes
+    from its tickets only what that leaves to the data or the model.
+    """
+    ticket = founders_ticket(config)
+    return ticket.settings if ticket else {}
 
 
 def read_roster(folder: Path, *, verify: bool) -> Roster:
@@ -155,8 +156,8 @@ def read_roster(folder: Path, *, verify: bool) -> Roster:
 
     Args:
         folder: of a site.
-        verify: whether to compare the signature with the owner's certificates in the folder. A driver whose
-            participants have their keys on other nodes has none.
+        verify: whether it has to be an invitation: with all tickets, and signed by the owner of those and of the keys
+            in the folder. A driver whose participants have their keys on other nodes has only the tickets.
     """
     folder = folder.expanduser()
     path = folder / ROSTER
@@ -168,9 +169,11 @@ def read_roster(folder: Path, *, verify: bool) -> Roster:
         _check_names(signed)  # they become paths
         if verify and not is_unsigned_format(stored):
             _check_signature(signed, folder)
-        roster = _typed(stored if "version" in stored else converted(stored))
-        _check_description(roster, has_data=not is_unsigned_format(stored))
-    except (OSError, ValueError, TypeError, RecursionError) as error:
+        roster = _typed(stored if stored.get("version") == VERSION else converted(stored, ticket_text))
+        _check_sealing(roster.sealed)
+        if verify:
+            _check_tickets(roster)
+    except (OSError, ValueError, TypeError, OverflowError, RecursionError) as error:
         raise unreadable(folder, error) from None
     return roster
 
@@ -213,13 +216,20 @@ def _check_signature(roster: Roster, folder: Path) -> None:
         raise ValueError("the owner of the keys beside it has not signed these participants. Copy both again")
 
 
-def _check_description(roster: Roster, *, has_data: bool) -> None:
-    if has_data and roster.data is None:
-        raise ValueError("it does not describe the run's data")
-    for key in DECIDED_BY_DATA:
-        if not isinstance(roster.settings.get(key, 0), int | float):
-            raise ValueError(f"{key} is no number")
-    if roster.sealed is not None:
-        bytes.fromhex(roster.sealed.endorsement)
-        for key in roster.sealed.keys.values():
+def _check_tickets(roster: Roster) -> None:
+    if not roster.members:
+        raise ValueError("it has no participants")
+    for member in roster.members:
+        ticket = roster.ticket_of(member.name)
+        for key in DECIDED_BY_DATA:
+            if not isinstance(ticket.settings.get(key, 0), int | float):
+                raise ValueError(f"{key} is no number")
+    if ticket.authority and not roster.is_signed_by(ticket.authority_pem):
+        raise ValueError("the owner of its tickets has not signed these participants. Copy it again")
+
+
+def _check_sealing(sealing: Sealing | None) -> None:
+    if sealing is not None:
+        bytes.fromhex(sealing.endorsement)
+        for key in sealing.keys.values():
             PublicKey.parse(key)

@@ -11,7 +11,7 @@ import yaml
 from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.config.given import Given
-from orchestrator.config.roster import invited_settings
+from orchestrator.config.roster import ticket_settings
 from orchestrator.config.run_config import RunConfig
 from sharding.config import NO_OWN_BLOCK, ModelConfig
 
@@ -43,7 +43,7 @@ def pretrained_settings(model: ModelConfig) -> Given:
 
 def invited_model(config: RunConfig) -> Given:
     """Return the settings of the model in the config's invitation; none if it has none."""
-    settings = invited_settings(config)
+    settings = ticket_settings(config)
     found = {key: settings[key] for key in _decided({}) if key in settings}
     if not found:
         return {}

@@ -1,7 +1,12 @@
-"""Tickets: one line of text with all that somebody needs to join a run that is under way.
+"""Tickets: one line of text with all that a machine needs to take one participant's place in a run.
 
-A ticket has a voucher (`actors/transport/security/vouchers.py`), the settings that all participants share, and the
-addresses of some of them. Whoever has it can take one participant's place in the run, so it is sent like a password.
+A ticket has a credential, the settings that participants must share, and the addresses of some of them. It is
+*redeemed* into a folder with the participant's key and certificates. There are two kinds of credential:
+
+- `tessera ticket` is for somebody whose key is not known yet. Its voucher has a private key that certifies one
+  (`actors/transport/security/vouchers.py`), so such a ticket is sent like a password.
+- `tessera invite` makes a ticket for each founder of a run, and lists them in the roster (`roster.py`). The owner knows
+  the founders' keys and certifies them directly, so these tickets have no secret.
 """
 
 from __future__ import annotations
@@ -14,10 +19,13 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import msgpack
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import on_loopback, split_address
+from actors.transport.security.identity import Identity, authority_id, read_chain
 from actors.transport.security.vouchers import Voucher
 from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.s3 import S3Service
@@ -27,11 +35,11 @@ from orchestrator.config.pasted_ticket import (
     MAX_CHARACTERS,
     PREFIX,
     packed_tickets,
+    unwrapped,
     version_in,
     wrapped,
 )
-from orchestrator.config.roster import RunData
-from orchestrator.config.run_config import ConfigError
+from orchestrator.config.run_config import ConfigError, RunConfig
 
 MAX_ADDRESSES = 8
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -46,12 +54,28 @@ def is_ticket(text: str) -> bool:
 
 
 @dataclass(frozen=True)
-class Ticket:
-    """An invitation for somebody whose key is not known yet: all that a machine needs to find a run and be let in.
+class RunData:
+    """What a ticket says about the run's data, for sites that have another corpus or none."""
 
-    `tessera ticket` makes one and prints `encode()`; `tessera join` and `tessera doctor` read it with `decode`. It
-    contains the private key of its voucher, with which the newcomer signs a certificate for a key of its own. So it is
-    a secret, and must not appear in logs or reports.
+    fingerprint: str
+    """`data.fingerprint`."""
+    vocab_size: int
+    """The vocabulary size of the model."""
+    tokenizer_hash: str
+    """`data.tokenizer_hash`."""
+
+    @classmethod
+    def of(cls, config: RunConfig) -> RunData:
+        """Return what a config says, once it is resolved or has been filled from a ticket."""
+        return cls(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
+
+
+@dataclass(frozen=True)
+class Ticket:
+    """All that a machine needs to find a run and be let in.
+
+    `tessera ticket` makes one and prints `encode()`; `tessera join` and `tessera doctor` read it with `decode`. If its
+    voucher has a private key, it is a secret, and must not appear in logs or reports.
 
     `decode` takes the text as untrusted, and raises ConfigError if it is damaged, expired or of another version. The
     constructor checks nothing. New values are only appended to the encoding, so that earlier tickets stay readable.
@@ -88,6 +112,30 @@ class Ticket:
         """The time after which it admits no new machine, in UTC. Raises ValueError."""
         return EPOCH + timedelta(seconds=self.use_by) if self.use_by else self.voucher.expiry
 
+    @property
+    def authority_pem(self) -> bytes:
+        """The certificate of the run's owner, as a participant's folder has it."""
+        return x509.load_der_x509_certificate(self.authority).public_bytes(Encoding.PEM)
+
+    def is_for(self, peer_id: str) -> bool:
+        """Return whether it certifies this key directly, as a founder's ticket does."""
+        return authority_id(self._chain_pem()) == peer_id
+
+    def redeem(self, identity: Identity) -> None:
+        """Install the certificates with which an identity takes this ticket's place. Raises ValueError, OSError."""
+        if self.voucher.key:
+            self.voucher.redeem(identity, self.authority_pem)
+        elif self.is_for(identity.peer_id):
+            identity.install(self._chain_pem(), self.authority_pem)
+        else:
+            raise ConfigError(
+                f"This ticket works only with the key that {self.name} has already. A founder starts with `tessera "
+                "train mesh.invitation_dir=FOLDER`, and anybody else needs a line of `tessera ticket`."
+            )
+
+    def _chain_pem(self) -> bytes:
+        return b"".join(issued.public_bytes(Encoding.PEM) for issued in read_chain(self.voucher.certificate))
+
     def encode(self) -> str:
         """Return the ticket as a text without spaces."""
         values: list[object] = [
@@ -112,7 +160,7 @@ class Ticket:
         ]
         if any(added):  # a ticket without them stays as short as it was
             values += added if self.use_by else added[: 2 + self.adapts]
-        return wrapped(zlib.compress(msgpack.packb(values), 9))
+        return ticket_text(values)
 
     @classmethod
     def decode(cls, text: str, is_renewed: Callable[[Ticket], bool] = lambda ticket: False) -> Ticket:
@@ -134,12 +182,29 @@ class Ticket:
             if not found:
                 is_long = len(text) > MAX_CHARACTERS
                 raise ValueError("it is too long" if is_long else "characters are missing or changed")
-            values = _unpack(found[0])
-            run_id, name, settings, data, addresses, authority, certificate, key, *later = values
+            ticket = cls._unpacked(found[0])
+            ticket.check(is_renewed)
+        except ConfigError:
+            raise
+        except ValueError as error:
+            raise ConfigError(
+                f"This ticket is damaged ({error}). Copy it again, from its first to its last character."
+            ) from None
+        return ticket
+
+    @classmethod
+    def from_stored(cls, text: str) -> Ticket:
+        """Read exactly what `encode` has returned, without a `check`. Raises ValueError."""
+        return cls._unpacked(unwrapped(text))
+
+    @classmethod
+    def _unpacked(cls, packed: bytes) -> Ticket:
+        try:
+            run_id, name, settings, data, addresses, authority, certificate, key, *later = _unpack(packed)
             decision = later[0] if later else ""
             if not REFERENCE.fullmatch(decision):
                 raise ValueError("its decision")
-            ticket = cls(
+            return cls(
                 checked_name(run_id, "The run id"),
                 checked_name(name, "The participant's name", is_person=True),
                 _typed(settings, dict),
@@ -155,41 +220,33 @@ class Ticket:
                 tuple(_typed(one, str) for one in later[6]) if later[6:] else (),
                 later[7:8] == [True],
             )
-            ticket.voucher.check(ticket.authority)
-            beginning = ticket.voucher.beginning
-            expiry = ticket.expiry
-        except (ValueError, TypeError, OverflowError) as error:
+        except TypeError as error:
+            raise ValueError(str(error)) from None
+
+    def check(self, is_renewed: Callable[[Ticket], bool] = lambda ticket: False) -> None:
+        """Raise ValueError unless the run's owner has made it, and ConfigError unless it is valid by this clock."""
+        self.voucher.check(self.authority)
+        try:
+            expiry = self.expiry
+        except OverflowError as error:
+            raise ValueError(str(error)) from None
+        now = datetime.now(UTC)
+        if now < self.voucher.beginning:
             raise ConfigError(
-                f"This ticket is damaged ({error}). Copy it again, from its first to its last character."
-            ) from None
-        issuer, _ = ticket.addresses[0]
-        renewal = "".join(extension.renewal_advice(ticket.settings, issuer) for extension in CONFIG_EXTENSIONS.all())
-        check_dates(run_id, beginning, expiry, lambda: is_renewed(ticket), renewal)
-        return ticket
+                f"This ticket was made later than now, {now:%Y-%m-%d %H:%M} UTC, as this machine says. Set its clock."
+            )
+        if expiry < now and not is_renewed(self):
+            issuer, _ = self.addresses[0]
+            advice = "".join(extension.renewal_advice(self.settings, issuer) for extension in CONFIG_EXTENSIONS.all())
+            raise ConfigError(
+                f"This ticket has expired on {expiry:%Y-%m-%d}. Ask the owner of run {self.run_id} for another one, or "
+                f"set the clock of this machine.{advice}"
+            )
 
 
-def check_dates(
-    run_id: str, beginning: datetime, expiry: datetime, is_renewed: Callable[[], bool] = lambda: False, advice: str = ""
-) -> None:
-    """Raise ConfigError for a ticket that is not valid now, by this machine's clock.
-
-    Args:
-        run_id: of the ticket.
-        beginning: of its validity.
-        expiry: of its validity.
-        is_renewed: whether this machine has a valid certificate in place of an expired ticket.
-        advice: follows the message about an expired ticket.
-    """
-    now = datetime.now(UTC)
-    if now < beginning:
-        raise ConfigError(
-            f"This ticket was made later than now, {now:%Y-%m-%d %H:%M} UTC, as this machine says. Set its clock."
-        )
-    if expiry < now and not is_renewed():
-        raise ConfigError(
-            f"This ticket has expired on {expiry:%Y-%m-%d}. Ask the owner of run {run_id} for another one, or set "
-            f"the clock of this machine.{advice}"
-        )
+def ticket_text(values: Sequence[object]) -> str:
+    """Return the text of a ticket with these values, which are in the order of its fields."""
+    return wrapped(zlib.compress(msgpack.packb(values), 9))
 
 
 def _unpack(packed: bytes) -> Sequence[Any]:

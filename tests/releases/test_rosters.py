@@ -25,12 +25,14 @@ def test_an_earlier_roster_says_what_it_has_said(release):
     stored = json.loads((INVITATION / ROSTER).read_text())
     roster = read_roster(INVITATION, verify=True)
     assert roster.is_signed_by((INVITATION / "owner/ca.pem").read_bytes())
-    assert vars(roster.data) == stored["data"]
-    assert roster.settings.get("train.steps") == stored.get("sizes", {}).get("steps")
+    for member in roster.members:
+        ticket = roster.ticket_of(member.name)
+        assert vars(ticket.data) == stored["data"]
+        assert ticket.settings.get("train.steps") == stored.get("sizes", {}).get("steps")
     assert roster.version == (OF_0_12 if release.name == "ef80db7c" else BEFORE_0_12)
 
 
-@only(*SIGNED, "roster_2")
+@only(*SIGNED, "roster_2", "roster_3")
 def test_a_stored_roster_with_exchanged_stages_is_refused(release):
     stored = json.loads((INVITATION / ROSTER).read_text())
     for member in stored["members"]:
@@ -44,12 +46,13 @@ def test_a_stored_roster_with_exchanged_stages_is_refused(release):
 def test_the_model_and_the_separator_of_an_earlier_roster_become_settings(release):
     stored = json.loads((INVITATION / ROSTER).read_text())
     (INVITATION / ROSTER).write_text(json.dumps(stored | {"separator_id": 7, "model": {"model.hidden_size": 48}}))
-    settings = read_roster(INVITATION, verify=True).settings
+    roster = read_roster(INVITATION, verify=True)
+    settings = roster.ticket_of(roster.members[0].name).settings
     assert (settings["model.separator_id"], settings["model.hidden_size"]) == (7, 48)
 
 
-@only("roster_2")
-def test_a_site_without_the_corpus_starts_from_a_roster_of_version_2(release):
+@only("roster_2", "roster_3")
+def test_a_site_without_the_corpus_starts_from_a_roster_with_a_version(release):
     site = ["mesh.invitation_dir=invitation", "mesh.participants=[calm-kestrel]", "data.source=none"]
     config = resolve_config(load("run.yaml", [*site, "train.seq_len=auto", f"checkpoint.url={release}/store"]))
     config = resolve_checkpoint(config)

@@ -34,8 +34,9 @@ from checkpoint.storage.s3 import S3Service
 from orchestrator.club.formats.charters import obeys
 from orchestrator.club.formats.labs import AUTOMATIC, LabsPlan, SignedCut
 from orchestrator.club.formats.versions import Phase, Version, VersionState, version_of
-from orchestrator.config.roster import Roster, RunData, sealing_in
+from orchestrator.config.roster import Roster, sealing_in
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.tickets import RunData
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.planning.offers import Offer
 
@@ -447,4 +448,4 @@ def store_notice(folder: Path, signed: bytes) -> None:
 
 def write_founders(folder: Path, notice: Notice) -> None:
     """Write the roster from which a founder's site starts. Raises ValueError, OSError."""
-    Roster(notice.run_id, notice.founders, notice.founding, notice.data, sealed=sealing_in(notice.sealed)).write(folder)
+    Roster(notice.run_id, notice.founders, notice.founding, sealing_in(notice.sealed)).write(folder)

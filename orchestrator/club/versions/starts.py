@@ -34,8 +34,8 @@ from orchestrator.club.trustees.choice import hosted_trustees
 from orchestrator.club.versions.fallback import serving_after, signed_lists
 from orchestrator.club.versions.room import lack_of_room
 from orchestrator.config.checks import check
-from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.tickets import RunData
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.offers import Shortfall, chosen_cut

@@ -25,9 +25,8 @@ from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.sockets import lan_host
 from actors.transport.security.identity import Identity, Owner, authority_id, chain_as_der
 from actors.transport.security.vouchers import Delegate, Voucher
-from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket, reachable_addresses
+from orchestrator.config.tickets import RunData, Ticket, reachable_addresses
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.stored.source_digest import unchecked_sources
 from orchestrator.environment.installation.versions import VERSION

@@ -14,9 +14,8 @@ from actors.shards.memory_fit import FreeMemory
 from actors.transport.security.vouchers import Voucher
 from checkpoint.storage.free_space import free_bytes
 from orchestrator.config.given import from_argument
-from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import RunConfig
-from orchestrator.config.tickets import Ticket
+from orchestrator.config.tickets import RunData, Ticket
 from orchestrator.open_run.admission.line import PublicLine
 from orchestrator.open_run.admission.messages import Terms
 from orchestrator.planning.offers import measured_device

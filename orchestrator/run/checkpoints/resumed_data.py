@@ -20,7 +20,7 @@ from orchestrator.artifacts.saved.changed_settings import (
     saved_settings,
 )
 from orchestrator.artifacts.saved.places import has_hidden, with_places
-from orchestrator.config.roster import invited_settings
+from orchestrator.config.roster import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
@@ -121,7 +121,7 @@ def with_earlier_split(config: RunConfig, on_build: Callable[[], None]) -> RunCo
     Raises ConfigError if the invitation would make the run begin its corpus again.
     """
     site = config.site
-    holdout = invited_settings(config).get("data.earlier_holdout")
+    holdout = ticket_settings(config).get("data.earlier_holdout")
     if holdout:
         return dataclasses.replace(config, data=dataclasses.replace(config.data, earlier_holdout=holdout))
     data = config.data

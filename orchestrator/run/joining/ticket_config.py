@@ -15,8 +15,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from cryptography import x509
-from cryptography.hazmat.primitives import serialization
 from pydantic import TypeAdapter
 from rich.console import Console
 
@@ -100,11 +98,11 @@ def prepare(ticket: Ticket) -> Path:
             "first, or ask for a ticket without --renew."
         )
     identity = Identity.load_or_create(folder / ticket.name)
-    authority = x509.load_der_x509_certificate(ticket.authority).public_bytes(serialization.Encoding.PEM)
+    authority = ticket.authority_pem
     if not identity.has_certificate:
         if ticket.earlier_authorities:  # the first notice says for whom they count
             Succession(ticket.earlier_authorities).save(identity.folder, authority.decode())
-        ticket.voucher.redeem(identity, authority)
+        ticket.redeem(identity)
     elif authority.decode() in Succession.load(identity.folder).authorities:  # the club has a new host since
         return folder
     elif identity.ca_path.read_bytes() != authority:  # names of runs and of people repeat
@@ -113,7 +111,7 @@ def prepare(ticket: Ticket) -> Path:
             f"another name, or move {folder} away if that run is over."
         )
     elif ticket.voucher.key and _is_outdated(identity, ticket):  # a former host has no voucher
-        ticket.voucher.redeem(identity, authority)
+        ticket.redeem(identity)
     return folder
 
 

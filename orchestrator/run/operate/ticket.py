@@ -19,9 +19,8 @@ from actors.transport.wire.errors import IdentityError
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.artifacts.trustee.sealed_run import readers
-from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import Settings, Ticket, reachable_addresses
+from orchestrator.config.tickets import RunData, Settings, Ticket, reachable_addresses
 from orchestrator.environment.installation.install_line import install_command
 from orchestrator.run.control.run_connection import connect, is_other_owner, load_owner
 from orchestrator.run.participants.guest_store import shared_service, store_settings

@@ -1,8 +1,7 @@
-"""Issues an invitation: a ticket for each founder of a run across several sites.
+"""Issues an invitation: a set of tickets, one for each founder of a run across several sites.
 
-These tickets are already redeemed: each is a folder with a key and its certificate, and the roster has what they share.
-They have no voucher, because the owner signs the founders' keys before the run begins, and because the protocol keeps a
-voucher's holder away from reserved stages. `site_tickets.py` reads them, like those of any other site.
+The owner signs the founders' keys before the run begins. So this also makes the keys, and redeems each ticket into a
+folder that its site gets. `site_tickets.py` reads them, like those of any other site.
 """
 
 from __future__ import annotations
@@ -14,12 +13,14 @@ from operator import attrgetter
 from pathlib import Path
 
 from actors.membership.view import Member
-from actors.transport.security.identity import Identity, Owner
+from actors.transport.security.identity import Identity, Owner, chain_as_der
+from actors.transport.security.vouchers import Voucher
 from orchestrator.artifacts.trustee.sealed_run import invitation_entries, sealed_for_sites
 from orchestrator.config.extension import kind_of_run
-from orchestrator.config.roster import DECIDED_BY_DATA, ROSTER, Roster, RunData, read_roster, sealing_in
+from orchestrator.config.roster import DECIDED_BY_DATA, ROSTER, Roster, Sealing, read_roster, sealing_in
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import pretrained_settings
+from orchestrator.config.tickets import RunData, Ticket
 from orchestrator.run.participants.addresses import checked_addresses
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
@@ -43,7 +44,7 @@ def invited_addresses(config: RunConfig, addresses: list[str]) -> list[str]:
 
 
 def write_invitation(config: RunConfig, folder: Path, addresses: list[str], sites: Sequence[str] = ()) -> list[Member]:
-    """Create keys, certificates and the roster for participants to which others connect at `addresses`.
+    """Create keys, tickets and the roster for participants to which others connect at `addresses`.
 
     `sites` names the site of each; by default, those of one host are one. For a resume, keys that the folder has
     already get the stages that they know, as far as possible.
@@ -66,16 +67,30 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
         computing = sum(not spec.spare for spec in specs)
         for role in (slice(computing), slice(computing, None)):  # a holder's machine may have no GPU
             stages[role] = keep_old_stages(model, before, dict(keys[role]), stages[role])
-    members = []
-    for spec, identity, group, stage, address in zip(specs, identities, groups, stages, addresses, strict=True):
-        identity.install(owner.issue(identity.public_key, spec.name, config.run_id, holder=group), owner.ca_pem)
-        members.append(Member(identity.peer_id, spec.name, stage, address))
-        kind_of_run(config).equip_founder(config, owner, identity.folder, len(members))
-    signature = founding_signature(config.run_id, owner, members)
-    config = sealed_for_sites(config, folder)
-    sealed = sealing_in(invitation_entries(config, owner.ca_pem))
-    if sealed is not None:  # for sites whose configs name no trustees
-        sealed = replace(sealed, trustees=tuple(config.checkpoint.trustees), threshold=config.checkpoint.threshold)
+    members = [
+        Member(identity.peer_id, spec.name, stage, address)
+        for spec, identity, stage, address in zip(specs, identities, stages, addresses, strict=True)
+    ]
     settings = {key: attrgetter(key)(config) for key in DECIDED_BY_DATA} | pretrained_settings(config.model)
-    Roster(config.run_id, tuple(members), signature, RunData.of(config), settings, sealed).write(folder)
+    contacts = tuple((member.name, member.address) for member in members)
+    authority = chain_as_der(owner.ca_pem)
+    tickets: dict[str, str] = {}
+    for member, identity, group in zip(members, identities, groups, strict=True):
+        certificate = chain_as_der(owner.issue(identity.public_key, member.name, config.run_id, holder=group))
+        credential = Voucher(certificate, key=b"")
+        ticket = Ticket(config.run_id, member.name, settings, RunData.of(config), contacts, authority, credential)
+        ticket.redeem(identity)
+        tickets[member.name] = ticket.encode()
+        kind_of_run(config).equip_founder(config, owner, identity.folder, len(tickets))
+    signature = founding_signature(config.run_id, owner, members)
+    Roster(config.run_id, tuple(members), signature, _sealing(config, folder, owner), tickets).write(folder)
     return members
+
+
+def _sealing(config: RunConfig, folder: Path, owner: Owner) -> Sealing | None:
+    config = sealed_for_sites(config, folder)
+    sealing = sealing_in(invitation_entries(config, owner.ca_pem))
+    if sealing is None:
+        return None
+    # For sites whose configs name no trustees.
+    return replace(sealing, trustees=tuple(config.checkpoint.trustees), threshold=config.checkpoint.threshold)

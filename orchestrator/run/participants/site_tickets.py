@@ -15,12 +15,12 @@ from actors.interface.listen_address import ListenAddress
 from actors.interface.spec import ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.storage.stable_storage import has_begun
-from actors.transport.security.identity import CERTIFICATE_ERRORS, authority_id, chain_as_der
+from actors.transport.security.identity import CERTIFICATE_ERRORS, chain_as_der
 from actors.transport.security.vouchers import Voucher
 from orchestrator.config.extension import kind_of_run
-from orchestrator.config.roster import ROSTER, Roster, RunData, authorities_in, site_roster, unreadable
+from orchestrator.config.roster import ROSTER, Roster, authorities_in, site_roster, unreadable
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import check_dates
+from orchestrator.config.tickets import RunData
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.addresses import checked_addresses, configured_address, invited_address
 from orchestrator.run.participants.founding import genesis_of
@@ -71,23 +71,21 @@ def _check_layout(config: RunConfig, roster: Roster) -> None:
 
 def _check_ticket(folder: Path, member: Member, roster: Roster) -> None:
     """Check a founder's ticket like a pasted one, so that no handshake has to fail first. Raises ConfigError."""
+    ticket = roster.ticket_of(member.name)
     try:
-        certificate = (folder / "cert.pem").read_bytes()
-        authority = (folder / "ca.pem").read_bytes()
-    except OSError:  # it may be only on the node that Ray chooses, and the launch looks there
-        return
-    try:
-        voucher = Voucher(chain_as_der(certificate), key=b"")  # a founder certifies no further key
-        voucher.check(chain_as_der(authority))
-        peer_id = authority_id(certificate)  # the key that it certifies
-        if peer_id != member.peer_id or (roster.signature and not roster.is_signed_by(authority)):
+        # The participant will show the certificates in its folder. That may be only on the node that Ray chooses.
+        with contextlib.suppress(OSError):
+            certificate, authority = (chain_as_der((folder / name).read_bytes()) for name in ("cert.pem", "ca.pem"))
+            ticket = dataclasses.replace(ticket, authority=authority, voucher=Voucher(certificate, key=b""))
+        if not ticket.authority:
+            return
+        ticket.check()
+        if not ticket.is_for(member.peer_id) or (roster.signature and not roster.is_signed_by(ticket.authority_pem)):
             raise ValueError("it is of another participant or invitation")
-    except CERTIFICATE_ERRORS as error:
-        raise ConfigError(f"mesh.invitation_dir: the ticket in {folder} is damaged ({error}). Copy it again.") from None
-    try:
-        check_dates(roster.run_id, voucher.beginning, voucher.expiry)
     except ConfigError as error:
         raise ConfigError(f"mesh.invitation_dir: {folder}: {error}") from None
+    except CERTIFICATE_ERRORS as error:
+        raise ConfigError(f"mesh.invitation_dir: the ticket in {folder} is damaged ({error}). Copy it again.") from None
 
 
 def check_site_keeps_model(config: RunConfig) -> None:
@@ -113,10 +111,13 @@ def ticket_data(config: RunConfig) -> RunData | None:
         return None
     if not site.is_invited:  # its config was filled from the ticket
         return RunData.of(config)
-    data = site_roster(config).data
-    if data is None and config.data.source == NO_CORPUS:
+    roster = site_roster(config)
+    data = roster.ticket_of(roster.members[0].name).data
+    if data.vocab_size:
+        return data
+    if config.data.source == NO_CORPUS:
         raise unreadable(site.folder, "it does not describe the run's data")
-    return data
+    return None
 
 
 def first_participants(config: RunConfig) -> list[str]:

@@ -16,7 +16,7 @@ from orchestrator.artifacts.saved.changed_settings import has_same_training_samp
 from orchestrator.config.checks import check
 from orchestrator.config.extension import kind_of_run
 from orchestrator.config.fine_tuning import warmup_steps
-from orchestrator.config.roster import invited_settings
+from orchestrator.config.roster import founders_ticket, ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
 from orchestrator.data.lessons.lesson import LEARNED_LOSS, MIN_PASSES, MIN_STEPS
@@ -51,6 +51,7 @@ def with_num_ids(config: RunConfig) -> DataConfig:
 
 
 def _sized(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
+    config = _with_sizes_of_ticket(config)
     config = _with_whole_conversations(with_possible_objective(_as_begun(config, on_build), on_build), on_build)
     train = config.train
     site = config.site
@@ -60,9 +61,7 @@ def _sized(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
             config = unpacked
     if not (train.auto_seq_len or train.auto_steps or train.epochs or train.has_pairs):
         return config
-    if site.trains and site.is_invited:
-        train = _invited(config)
-    elif site.trains and site.starts_all and config.data.is_here:
+    if site.trains and site.starts_all and config.data.is_here:
         train = (
             replace(train, seq_len=_resumed_length(config) or _length(config, on_build))
             if train.auto_seq_len
@@ -96,9 +95,7 @@ def _with_whole_conversations(config: RunConfig, on_build: Callable[[], None]) -
     length = config.train.seq_len
     if length != TrainConfig.seq_len and not config.checkpoint.resume:  # a program has changed it
         return config
-    if config.site.is_invited:
-        length = int(invited_settings(config).get("train.seq_len", length))
-    elif config.site.starts_all and _has_conversations(config, on_build):
+    if config.site.starts_all and _has_conversations(config, on_build):
         length = _resumed_length(config) or max(length, _length(config, on_build))
     config = replace(config, train=replace(config.train, seq_len=length))
     if length != TrainConfig.seq_len:
@@ -142,13 +139,11 @@ def with_possible_objective(config: RunConfig, on_build: Callable[[], None] = la
 
 
 def _as_begun(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
-    """Return the config without similar questions if it resumes or joins a lesson that has begun without them."""
+    """Return the config without similar questions if it resumes a lesson that has begun without them."""
     site = config.site
     if not (config.train.similar_questions and site.trains):
         return config
     plain = replace(config, train=replace(config.train, similar_questions=False))
-    if site.is_invited:
-        return config if invited_settings(config).get("train.similar_questions") else plain
     if not (config.checkpoint.resume and site.starts_all):
         return config
     return plain if _resumed_length(with_possible_objective(plain, on_build)) else config
@@ -166,10 +161,8 @@ def why_no_lesson(config: RunConfig, on_build: Callable[[], None] = lambda: None
     """Return what a run lacks for `train.objective=teach`; nothing if it can have it. Raises DataError."""
     if not config.model.lora_rank or config.model.adapter:
         return "compares a new LoRA adapter with its base model"
-    is_too_large = False
-    if config.site.trains and config.site.is_invited:  # some sites have no data
-        is_too_large = not invited_settings(config).get("train.teaches", True)
-    elif config.site.trains and config.site.starts_all and config.data.is_here:
+    is_too_large = config.site.trains and not ticket_settings(config).get("train.teaches", True)
+    if config.site.trains and config.site.starts_all and config.data.is_here:
         own = replace(config.data, ordinary=[], replay="", validation="")
         is_too_large = not fits_a_lesson(OpenTokens(own, config.train).corpora(on_build))
     return f"takes up to {MAX_TOKENS:,} tokens, and no token shards" * is_too_large
@@ -236,21 +229,30 @@ def _counted(train: TrainConfig, found: DataDescription, begun: Progress) -> Tra
     return replace(train, pairs=pairs, held_out_pairs=held_out)
 
 
-def _invited(config: RunConfig) -> TrainConfig:
+def _with_sizes_of_ticket(config: RunConfig) -> RunConfig:
+    """Return the config with the sizes that it leaves to the data, if its tickets have them: it may have no data."""
+    if not config.site.trains or (ticket := founders_ticket(config)) is None:
+        return config
     train = config.train
-    names = (
-        ["seq_len"] * train.auto_seq_len
-        + ["steps"] * bool(train.epochs or train.auto_steps)
-        + ["pairs", "held_out_pairs"] * train.has_pairs
-    )
-    try:
-        settings = invited_settings(config)
-        given: dict[str, Any] = {name: int(settings[f"train.{name}"]) for name in names}
-    except LookupError:
+    told = ticket.settings
+    names = []
+    has_free_length = config.data.lengthens_rows and (train.seq_len == TrainConfig.seq_len or config.checkpoint.resume)
+    if train.auto_seq_len or (has_free_length and "train.seq_len" in told):
+        names.append("seq_len")
+    if train.epochs or train.auto_steps:
+        names.append("steps")
+    if train.has_pairs:
+        names += ["pairs", "held_out_pairs"]
+    if missing := [name for name in names if f"train.{name}" not in told]:
         raise ConfigError(
-            f"The invitation in {config.site.folder} does not say train.{names[0]}. Set it to a number."
-        ) from None
-    return replace(train, **given)
+            f"The invitation in {config.site.folder} does not say train.{missing[0]}. Set it to a number."
+        )
+    sizes: dict[str, Any] = {name: int(told[f"train.{name}"]) for name in names}
+    has_similar_questions = train.similar_questions and bool(told.get("train.similar_questions"))
+    config = replace(config, train=replace(train, similar_questions=has_similar_questions, **sizes))
+    if has_free_length:
+        check(config)
+    return config
 
 
 def pair_lines(config: RunConfig) -> list[str]:

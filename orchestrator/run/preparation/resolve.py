@@ -19,9 +19,10 @@ from orchestrator.config.derived_defaults import rounding_lines
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.new_architecture import with_vocabulary
 from orchestrator.config.optimizer_checks import schedule_warnings
-from orchestrator.config.roster import RunData, invited_settings
+from orchestrator.config.roster import ticket_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.scenarios.churn import ChurnAction
+from orchestrator.config.tickets import RunData
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import OpenTokens
@@ -287,7 +288,7 @@ def _with_splits(config: RunConfig) -> RunConfig:
 
 def _with_invited_separator(config: RunConfig, otherwise: int | None) -> RunConfig:
     """Return the config with the separator of its invitation, if that names one. Raises ConfigError."""
-    invited = int(invited_settings(config).get("model.separator_id", -1))
+    invited = int(ticket_settings(config).get("model.separator_id", -1))
     return with_separator(config, invited if invited >= 0 else otherwise, is_needed=invited >= 0)
 
 

@@ -25,7 +25,7 @@ from orchestrator.club.life.guest_life import (
     GuestLife,
 )
 from orchestrator.club.life.host_life import INSPECT_S, RETURN_S, SILENT_S, TELL_S, HostLife
-from orchestrator.config.roster import RunData
+from orchestrator.config.tickets import RunData
 from orchestrator.planning.offers import Shortfall
 from orchestrator.run.joining.role import RunEnded
 

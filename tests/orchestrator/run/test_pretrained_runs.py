@@ -11,8 +11,8 @@ import torch
 
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
-from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.tickets import RunData
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.joining.ticket_config import joining_config, prepare, with_corpus_if_there

@@ -21,6 +21,7 @@ from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.specs import participant_spec
 from orchestrator.run.preparation.resolve import resolve_config
 from tests.orchestrator.config.resolved import load_resolved
+from tests.releases.rosters import store_as_released
 
 TEXT = "".join(f"Line {number} of a small corpus, déjà vu.\n" for number in range(200))
 ADDRESSES = ["203.0.113.5:7000", "203.0.113.6:7000"]
@@ -150,6 +151,7 @@ def test_a_run_needs_a_corpus_somewhere(first: Site) -> None:
 )
 def test_a_roster_must_describe_the_data(first: Site, data: object) -> None:
     invitation = invite(first)
+    store_as_released(first.folder / "invitation")  # today, the tickets describe them
     path = first.folder / "invitation" / ROSTER
     path.write_text(json.dumps({**json.loads(path.read_text()), "data": data}))
     assert "cannot be read as a roster" in refusal(first.config(invitation))

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
-from orchestrator.config.roster import ROSTER
+from orchestrator.cli.main import main
+from orchestrator.config.roster import ROSTER, read_roster
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.tickets import RunData, Ticket
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from tests.orchestrator.run.test_invitations import HOMES, config
@@ -38,6 +41,30 @@ def edit_roster(edit):
     roster = json.loads(path.read_text())
     edit(roster)
     path.write_text(json.dumps(roster))
+
+
+def edit_tickets(roster, **changes):
+    tickets = roster["tickets"]
+    tickets |= {name: replace(Ticket.from_stored(text), **changes).encode() for name, text in tickets.items()}
+
+
+def test_an_invitation_is_a_ticket_without_a_secret_for_each_founder(names, tmp_path):
+    roster = read_roster(Path("site"), verify=True)
+    tickets = [Ticket.decode(text) for text in roster.tickets.values()]
+    assert [(ticket.name, ticket.voucher.key) for ticket in tickets] == [(name, b"") for name in names]
+    assert tickets[1].addresses == tuple(zip(names, HOMES, strict=True))
+
+    folder = Path("site", names[1])
+    certificate = (folder / "cert.pem").read_bytes()
+    (folder / "cert.pem").unlink()
+    tickets[1].redeem(Identity.load_or_create(folder))
+    assert (folder / "cert.pem").read_bytes() == certificate
+
+
+def test_whoever_reads_the_roster_cannot_join_with_its_tickets(names, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    assert main(["join", read_roster(Path("site"), verify=True).tickets[names[1]]]) == 2
+    assert f"works only with the key that {names[1]} has" in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_site_gets_one_key_that_certifies_no_other_and_makes_no_guest(names):
@@ -100,17 +127,28 @@ def test_an_expired_ticket_is_refused_until_the_owner_invites_again(names):
 def test_a_driver_needs_only_the_roster(names):
     shutil.rmtree(f"site/{names[1]}")
     assert [spec.name for spec in site_specs(site(names[1]))] == [names[1]]
+    edit_roster(lambda roster: roster["members"][0].update(stage=1))
+    with pytest.raises(ConfigError, match="has not signed these participants"):
+        site_specs(site(names[1]))
 
 
 @pytest.mark.parametrize(
     ("edit", "why"),
     [
-        (lambda roster: roster.update(version=3, more=1), "a later version"),
-        (lambda roster: roster["settings"].update({"train.steps": "many"}), "train.steps is no number"),
+        (lambda roster: roster.update(version=4, more=1), "a later version"),
+        (lambda roster: edit_tickets(roster, settings={"train.steps": "many"}), "train.steps is no number"),
+        (lambda roster: edit_tickets(roster, data=RunData("", "5", "")), "int expected"),
+        (lambda roster: edit_tickets(roster, run_id="other"), "another participant or run"),
+        (lambda roster: edit_tickets(roster, authority=b"x"), ""),
+        (lambda roster: roster["tickets"].popitem(), "no ticket for"),
+        (
+            lambda roster: roster.update(tickets={name: text[:-9] for name, text in roster["tickets"].items()}),
+            "missing",
+        ),
         (lambda roster: roster["sealed"].pop("keys"), "sealed.keys"),
         (lambda roster: roster["sealed"]["keys"].update(owner="x"), ""),
     ],
-    ids=["version", "setting", "no keys", "damaged key"],
+    ids=["version", "setting", "data", "run", "authority", "no ticket", "cut ticket", "no keys", "damaged key"],
 )
 def test_a_roster_that_cannot_be_understood_is_refused(names, edit, why):
     edit_roster(edit)

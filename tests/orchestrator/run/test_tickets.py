@@ -22,9 +22,8 @@ from actors.transport.security.vouchers import Voucher
 from checkpoint.storage.s3 import S3Service
 from orchestrator.config.loading import as_yaml, config_hash
 from orchestrator.config.pasted_ticket import PREFIX
-from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.tickets import Ticket
+from orchestrator.config.tickets import RunData, Ticket
 from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.run_settings import shared_settings

@@ -30,9 +30,8 @@ from actors.transport.wire.schema import Lane
 from checkpoint.storage.written_paths import UnusableFolderError
 from orchestrator.cli.main import main
 from orchestrator.config.pasted_ticket import PREFIX
-from orchestrator.config.roster import RunData
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.tickets import Ticket
+from orchestrator.config.tickets import RunData, Ticket
 from orchestrator.run.doctor import greeting
 from orchestrator.run.doctor.greeting import check_reachable
 from orchestrator.run.joining.ticket_config import greeter, is_renewed, joining_config, prepare
