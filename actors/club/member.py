@@ -103,8 +103,8 @@ class ClubMember(ParticipantExtension):
         self._parts.log.left(reason)
 
     def describe(self, status: MeshStatus) -> MeshStatus:
-        """Say that it is normal for members to be away."""
-        return replace(status, hosted=True)
+        """Say that it is normal for members to be away, and spare them the protocol's terms."""
+        return replace(status, members_return=True, shows_details=False)
 
     def _propose(self, order: ChangeOrder) -> None:
         self._parts.tell(events.Received(self._parts.transport.peer_id, ChangeSettings(order)))

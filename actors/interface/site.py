@@ -142,6 +142,6 @@ class Site:
         return self.on_signal is OnSignal.STOP_RUN and (self.starts_all or not failed)
 
 
-def has_one_owner(site: Site, layout: LayoutConfig, checkpoint: CheckpointConfig) -> bool:
-    """Whether a run begins on one user's machines alone, who need not hear who else could read its model."""
-    return site.starts_all and not layout.reserved_stages and not checkpoint.is_sealed
+def has_one_owner(site: Site, checkpoint: CheckpointConfig) -> bool:
+    """Whether a run begins on one user's machines alone, and has no trustees."""
+    return site.starts_all and not checkpoint.is_sealed

@@ -246,8 +246,10 @@ class MeshStatus:
     """Names of replicas that have computed different results, where no third one could decide."""
     authority: str = ""
     """`authority_id` of the run's owner; empty if the participant does not say."""
-    hosted: bool = False
-    """Whether it is a hosted run, in which it is normal that members are away."""
+    members_return: bool = False
+    """Whether members switch off and come back, so that an absence is no fault."""
+    shows_details: bool = True
+    """Whether `tessera status` shows commits, views and votes without `--verbose`."""
     stages: int = 0
     """The number of stages, with those that nobody serves now."""
     away: dict[str, int] = field(default_factory=dict)

@@ -22,7 +22,9 @@ class OpenRunMember(ParticipantExtension):
     def describe(self, status: MeshStatus) -> MeshStatus:
         """Add whose tickets are revoked, and who has worked in the newest round."""
         revoked = tuple(self._parts.gossip.core.revoked)
-        return replace(status, is_open=True, revoked=revoked, round_work=_round_work(self._parts.log.records))
+        return replace(
+            status, is_open=True, has_one_owner=False, revoked=revoked, round_work=_round_work(self._parts.log.records)
+        )
 
 
 def _round_work(records: Sequence[CommitRecord]) -> dict[str, int]:

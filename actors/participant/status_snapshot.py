@@ -137,7 +137,7 @@ def describe_run(
         not_steerable=why_not_steerable(protocol.context) if protocol else "it has not begun to train yet",
         contributors=_contributors(protocol.context) if protocol else (),
         awaited=_awaited(protocol) if protocol else None,
-        has_one_owner=has_one_owner(spec.site, spec.layout, spec.checkpoint)
+        has_one_owner=has_one_owner(spec.site, spec.checkpoint)
         and not any(record.ticket for record in core.records.values()),
         has_removed_voters=protocol is not None and bool(protocol.context.view.removed),
     )

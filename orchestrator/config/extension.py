@@ -15,6 +15,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+from actors.interface.site import has_one_owner
 from actors.run_events.settings import SettingNotApplied
 from actors.transport.security.identity import Owner
 from checkpoint.format.holdings import Holding
@@ -43,6 +44,8 @@ class RunKind:
     """Whether newcomers come by themselves, read the store, and leave the driver nothing to replace."""
     stays_on_this_node = False
     """Whether a site's participants need the node of its command, whatever other nodes Ray has."""
+    has_lasting_tickets = False
+    """Whether a ticket that is in use must not end while the run rests."""
     max_auto_length = sys.maxsize
     """The most tokens that `train.seq_len=auto` gives a row."""
     speaks_of_settings = True
@@ -119,6 +122,10 @@ class ConfigExtension:
         """Return each given setting that has no effect by its own rules."""
         return ()
 
+    def round_notes(self, config: RunConfig) -> Iterable[str]:
+        """Return a sentence for each of its settings about rounds of local steps that does not do what it says."""
+        return ()
+
     def check_places(self, config: RunConfig) -> None:
         """Raise ConfigError if a run would write to a place that does not outlast it."""
 
@@ -137,3 +144,8 @@ def kind_of_run(config: RunConfig) -> RunKind:
     """Return the kind of the run that these settings describe."""
     kinds = (extension.run_kind(config) for extension in CONFIG_EXTENSIONS.all())
     return next(filter(None, kinds), RunKind())
+
+
+def involves_others(config: RunConfig) -> bool:
+    """Return whether other people take part in a run, so that its user should hear who could read the model."""
+    return not has_one_owner(config.site, config.checkpoint) or kind_of_run(config).admits_members

@@ -99,6 +99,18 @@ class OpenRunSettings(ConfigExtension):
             except ValueError as error:
                 raise ConfigError(f"public.{key}: {error}.") from None
 
+    def round_notes(self, config: RunConfig) -> Iterator[str]:
+        """Say why rounds do not flow although that is asked for."""
+        if not config.averaging.flowing:
+            return
+        if config.averaging.interval == 1:
+            yield _without_rounds(config)
+        elif not StepSections(**StepSections.taken_from(config)).has_flowing_rounds:
+            yield (
+                "averaging.flowing has no effect, so rounds wait for their slowest member: it needs the last stage in "
+                "layout.reserved_stages, consensus.liars=0, and no preference pairs."
+            )
+
     def check_places(self, config: RunConfig) -> None:
         """The page has the run's history, and the lab edits the list of accounts while the run lasts."""
         check_outside_job("public.page", config.public.page)
@@ -136,6 +148,14 @@ class OpenRunSettings(ConfigExtension):
         if not config.public.page:
             yield from if_given(config, "there is no public.page", *(f"public.{name}" for name in _OF_THE_PAGE))
         yield from if_given(config, "this run grows by those who join it", "layout.max_replicas")
+
+
+def _without_rounds(config: RunConfig) -> str:
+    holders = ", and holders compute the optimizer's step on their CPUs" if config.layout.has_holders else ""
+    return (
+        "With averaging.interval=1, every step waits for the slowest member"
+        f"{holders}. Flowing rounds need averaging.interval=2 or more."
+    )
 
 
 def _check_reserved_stages(config: RunConfig) -> None:

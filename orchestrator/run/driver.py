@@ -27,7 +27,7 @@ from actors.interface.errors import (
     is_explained,
     reason,
 )
-from actors.interface.site import OnSignal, has_one_owner
+from actors.interface.site import OnSignal
 from actors.interface.status import MeshStatus
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
@@ -44,6 +44,7 @@ from checkpoint.catalog import is_far_above
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
 from orchestrator.artifacts.trustee.sealed_run import readers
+from orchestrator.config.extension import involves_others
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, ConfigError, RunConfig
 from orchestrator.environment.output.standard_streams import others_write_to, write_in_background
@@ -182,7 +183,7 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
         if kind.refuses_finished_run:
             check_not_finished(config, folder)
         check_report_folder(folder)
-        if config.site.chooses_start and not has_one_owner(config.site, config.layout, start.checkpoint):
+        if config.site.chooses_start and involves_others(start):
             say(readers(start.checkpoint))
         delete_dead_runs(earlier)
         with _library_log(folder, console) as terminal:

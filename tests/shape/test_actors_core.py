@@ -1,4 +1,4 @@
-"""The core of a participant never asks whether an extension is on. It asks a policy or a hook what to do."""
+"""The core never asks whether an extension is on. It asks a policy or a hook what to do."""
 
 import ast
 
@@ -9,8 +9,6 @@ from tests.shape.modules import load
 
 SWITCHES = {"hosted", "labs", "reserved_stages", "is_open", "flowing", "has_flowing_rounds", "may_flow"}
 """The settings that switch an extension on, and what merely repeats them."""
-SETTINGS = {"actors.interface.site": {"hosted", "reserved_stages"}}
-"""It turns a site's settings into the role and the rights that the core reads."""
 DEFINITIONS = {"actors.steps.shared.setup": {"flowing", "may_flow"}}
 """It defines `has_flowing_rounds` for the extensions, and reads it nowhere."""
 
@@ -33,8 +31,16 @@ def questions(tree: ast.AST) -> set[str]:
 def test_the_core_of_a_participant_reads_no_switch_of_an_extension():
     names = [name for name in load() if is_within(name, ["actors", "checkpoint"]) and not is_within(name, EXTENSIONS)]
     assert {"actors.steps.protocol", "actors.participant.runtime"} <= set(names)
-    allowed = SETTINGS | DEFINITIONS
-    asked = {name: questions(load()[name].tree) - allowed.get(name, set()) for name in names}
+    asked = {name: questions(load()[name].tree) - DEFINITIONS.get(name, set()) for name in names}
+    assert {name: switches for name, switches in asked.items() if switches} == {}
+
+
+@pytest.mark.slow
+def test_the_core_of_the_driver_reads_no_switch_of_an_extension():
+    others = [*EXTENSIONS, "orchestrator.run.reference"]  # the reference computes what an extension's rounds do
+    names = [name for name in load() if is_within(name, ["orchestrator", "tessera"]) and not is_within(name, others)]
+    assert {"orchestrator.run.driver", "orchestrator.config.checks", "tessera.worker"} <= set(names)
+    asked = {name: questions(load()[name].tree) for name in names}
     assert {name: switches for name, switches in asked.items() if switches} == {}
 
 

@@ -36,6 +36,12 @@ def has_fingerprint(data: DataConfig, seq_len: int, fingerprint: str) -> bool:
     return data.source == NO_CORPUS or _of_samples(_of_corpus(data), seq_len, data.holdout) == fingerprint
 
 
+def is_given_fingerprint(config: RunConfig, expected: str) -> bool:
+    """Whether `data.fingerprint` is that of these data in a config that the first release has stored."""
+    is_given = expected == config.data.fingerprint and not config.data.tokenizer_hash
+    return is_given and has_fingerprint(config.data, config.train.seq_len, expected)
+
+
 def check_trained_tokenizer(config: RunConfig, saved: Mapping[str, Any]) -> None:
     """Raise ConfigError unless `bpe` gives the vocabulary that it gave the run whose `data` section is `saved`."""
     data = config.data

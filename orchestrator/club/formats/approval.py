@@ -14,7 +14,7 @@ from typing import Any
 from checkpoint.sealing.charter import short_code
 from orchestrator.club.formats.charters import founding_lines
 from orchestrator.club.formats.notice import Notice
-from orchestrator.migrations.former_foundings import has_code_of_charter
+from orchestrator.migrations.notices import has_code_of_charter
 from orchestrator.migrations.stored_settings import completed, omitted
 
 Terms = Mapping[str, Any]
@@ -25,6 +25,7 @@ _CORPUS = "corpus"
 _SAMPLES = "samples in a step"
 _OF_THE_CHARTER = tuple(f"checkpoint.{name}" for name in ("trustees", "owner", "training", "admitted", "club"))
 _NOT_COVERED = ("checkpoint.first_timeline", "mesh.idle_limit_s", *_OF_THE_CHARTER)
+_NOT_SHOWN = ("data.source", "data.splits", "mesh.hosted")
 _KEPT_BY_A_CONTINUATION = (
     *(_CORPUS, _SAMPLES, "optimizer.", "averaging.", "codec."),
     *(f"train.{name}" for name in ("seq_len", "seed", "objective", "z_loss", "dpo_beta", "loss", "loss_options")),
@@ -112,7 +113,7 @@ def training_lines(notice: Notice) -> Iterator[str]:
     settings = completed(notice.settings)
     for title, keys in _SHOWN.items():
         yield f"{title}: {' '.join(_setting(key, settings[key]) for key in keys if settings[key] != '')}"
-    hidden = {"data.source", "mesh.hosted", *_NOT_COVERED, *(key for keys in _SHOWN.values() for key in keys)}
+    hidden = {*_NOT_SHOWN, *_NOT_COVERED, *(key for keys in _SHOWN.values() for key in keys)}
     others = (key for key, value in notice.settings.items() if key not in hidden and value != omitted().get(key))
     yield f"Other settings: {' '.join(_setting(key, settings[key]) for key in others)}"
 

@@ -37,11 +37,11 @@ from orchestrator.club.formats.versions import Phase, Version, VersionState, ver
 from orchestrator.config.roster import Roster, sealing_in
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.tickets import RunData
+from orchestrator.migrations import notices
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.planning.offers import Offer
 
 SIGNED = b"tessera/notice/1\n"
-LEVEL_OF_FIRST_NOTICES = 11
 
 
 @dataclass(frozen=True)
@@ -239,17 +239,18 @@ class Notice:
         """
         try:
             values = json.loads(data)
-            notice = _NOTICE.validate_python(values["notice"])
+            stored = values["notice"]
+            notice = _NOTICE.validate_python(stored)
             charters = notice.charters
             if known and begins_with(charters, known):
                 authority = charters[-1].authority.encode()
             authority = next((one.authority.encode() for one in known if one.digest == notice.charter), authority)
-            if not is_signed(authority_id(authority), _text(values["notice"]), bytes.fromhex(values["signature"])):
+            if not is_signed(authority_id(authority), _text(stored), bytes.fromhex(values["signature"])):
                 raise ValueError("the run's owner has not signed it")
-            if "phase" not in values["notice"]:
-                notice = _with_phase(notice)
-            if not charters and notice.founders and notice.version == 1:
-                notice = replace(notice, charters=(_first_charter(notice, authority),))
+            if lacking := notices.lacking_fields(stored, authority.decode()):
+                notice = _NOTICE.validate_python(stored | lacking)
+            if notices.has_no_versions(stored):
+                notice = with_first_version(notice)
             if "ending" in values:
                 notice = _served(notice, _ENDING.validate_python(values["ending"]))
             if notice.version == 1:
@@ -339,14 +340,6 @@ def _check_charters(notice: Notice, authority: bytes) -> None:
         raise ValueError("its settings are not those of its charter")
 
 
-def _first_charter(notice: Notice, authority: bytes) -> Charter:
-    """Return the rules of a club that release 0.5.0 has founded. Each of its notices gives the same."""
-    settings = notice.settings
-    trustees = tuple(settings["checkpoint.trustees"])
-    threshold = settings.get("checkpoint.threshold") or len(trustees) // 2 + 1
-    return Charter(notice.run_id, trustees, threshold, settings["checkpoint.owner"], notice.host, authority.decode())
-
-
 def _served(notice: Notice, ending: Ending) -> Notice:
     """Return the notice that serves a training run's model, as its `Fallback` allows. Raises ValueError, KeyError."""
     fallback = notice.fallback
@@ -394,13 +387,6 @@ def _with_cut(notice: Notice, start: CutStart) -> Notice:
         fallback=None,
         labs=replace(notice.labs, seats=cut.seats),
     )
-
-
-def _with_phase(notice: Notice) -> Notice:
-    """Complete a notice of release 0.5.0, which knows one version and says its phase only by its settings."""
-    founded = Phase.SERVING if notice.serves else Phase.TRAINING
-    phase = founded if notice.founders else Phase.GATHERING
-    return with_first_version(replace(notice, phase=phase, level=LEVEL_OF_FIRST_NOTICES))
 
 
 def with_first_version(notice: Notice) -> Notice:

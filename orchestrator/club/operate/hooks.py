@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 def status_lines(run_id: str, status: MeshStatus) -> Iterable[str]:
     """Return the lines about the cuts of a club of labs; nothing for another run."""
-    if not status.hosted:
+    if not status.members_return:
         return ()
     from orchestrator.club.switching import status as cuts
 

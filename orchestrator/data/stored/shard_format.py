@@ -12,15 +12,13 @@ A block is 1,024 ids, the first id of the next block, and its audit path in the 
 with BLAKE2b, and with zeros for the leaves up to a power of two). The manifest has the root. Samples are scattered over
 all shards, so a list of hashes would be fetched for nearly each of them; with the path, a sample takes one request.
 
-Version 1 is still read. Its manifest states the fingerprint of the source. Its block is 64 ids, the first id of the
-next block, and a CRC-32 that begins with the shard's hash plus the block's number. That finds accidents, not forgeries.
+The manifest of version 1 states the fingerprint of the source, and `migrations/shards_1.py` reads its blocks.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import zlib
 from dataclasses import asdict, dataclass
 from typing import Annotated, Any, Literal
 
@@ -32,15 +30,13 @@ from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import manifest_fingerprint
 from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.migrations import shards_1
 
 VERSION = 2
-BLOCK = 64
-"""The tokens of a block of version 1."""
 TABLE_BYTES = 2**25
 """The bytes of each file of a table but the last."""
 GIVEN_IDS = "ids "
 """The beginning of `Manifest.tokenizer_choice` if the source had token ids instead of text."""
-_CRC_BYTES = 4
 Hash = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
 
 BLOCK_TOKENS = 1024
@@ -76,7 +72,7 @@ class Manifest:
     """Result of `TokenizerChoice.identity`."""
     content: str
     """Hash of the documents."""
-    shard_tokens: Annotated[int, Ge(BLOCK)]
+    shard_tokens: Annotated[int, Ge(shards_1.BLOCK)]
     shards: list[Hash]
     """The root of the Merkle tree of each; in version 1, a hash of its ids."""
     files: dict[str, tuple[int, Hash]]
@@ -103,7 +99,7 @@ class Manifest:
         tokens = self.tokens_of(shard)
         dtype = np.dtype(self.dtype)
         if self.version == 1:
-            return shard_bytes(tokens, dtype)
+            return shards_1.shard_bytes(tokens, dtype)
         return _block_count(tokens) * block_type(tokens, dtype).itemsize
 
     def tokens_of(self, shard: int) -> int:
@@ -139,47 +135,6 @@ def shard_name(number: int) -> str:
 def table_name(kind: str, number: int) -> str:
     """Return the name of a file of `index` or `repeats`."""
     return f"{kind}-{number:05d}.table"
-
-
-def block_bytes(dtype: np.dtype[Any]) -> int:
-    """Return the size of a block of version 1."""
-    return (BLOCK + 1) * dtype.itemsize + _CRC_BYTES
-
-
-def shard_bytes(tokens: int, dtype: np.dtype[Any]) -> int:
-    """Return the size of the file of a shard of version 1 with this many tokens of its own."""
-    return -(-tokens // BLOCK) * block_bytes(dtype)
-
-
-def packed(ids: Tokens, tokens: int, shard_hash: str) -> bytes:
-    """Return the file of a shard of version 1. `ids` are its `tokens`, and the next one if there is any."""
-    blocks = -(-tokens // BLOCK)
-    padded = np.zeros(blocks * BLOCK + 1, ids.dtype)
-    padded[: len(ids)] = ids
-    rows = np.zeros(blocks, _block_type(ids.dtype))
-    rows["ids"] = np.lib.stride_tricks.sliding_window_view(padded, BLOCK + 1)[::BLOCK]
-    rows["crc"] = _checksums(rows, shard_hash, 0)
-    return rows.tobytes()
-
-
-def unpacked(content: bytes, dtype: np.dtype[Any], shard_hash: str, first_block: int) -> Tokens | None:
-    """Return the ids of whole blocks of version 1, with the first one of the next; None if a block is damaged."""
-    rows = np.frombuffer(content, _block_type(dtype))
-    if not np.array_equal(rows["crc"], _checksums(rows, shard_hash, first_block)):
-        return None
-    return np.append(rows["ids"][:, :BLOCK], rows["ids"][-1, BLOCK:])
-
-
-def _block_type(dtype: np.dtype[Any]) -> np.dtype[Any]:
-    return np.dtype([("ids", dtype, BLOCK + 1), ("crc", "<u4")])
-
-
-def _checksums(rows: Tokens, shard_hash: str, first_block: int) -> Tokens:
-    raw = rows.view(np.uint8).data
-    size = rows.itemsize
-    seed = int(shard_hash[:8], 16) + first_block
-    sums = (zlib.crc32(raw[n * size : (n + 1) * size - _CRC_BYTES], (seed + n) % 2**32) for n in range(len(rows)))
-    return np.fromiter(sums, np.uint32, len(rows))
 
 
 def _block_count(tokens: int) -> int:

@@ -24,22 +24,20 @@ from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.stored.joined_ids import JoinedIds, without_ranges
 from orchestrator.data.stored.place import NoAnswerError, Place, side_by_side
 from orchestrator.data.stored.shard_format import (
-    BLOCK,
     BLOCK_TOKENS,
     GIVEN_IDS,
     TABLE_BYTES,
     Manifest,
-    block_bytes,
     block_type,
     checked_ids,
     parse_manifest,
     shard_name,
     table_name,
-    unpacked,
 )
 from orchestrator.data.tokens.id_store import CorpusRecord, Tokens, TokenSequence
 from orchestrator.data.tokens.repeats import REPEAT
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer, restore
+from orchestrator.migrations import shards_1
 
 _MANIFEST_BYTES = 2**20
 """The size of the manifest of a corpus with a trillion tokens, roughly."""
@@ -159,9 +157,9 @@ class Shards:
     def _read(self, shard: int, start: int, stop: int) -> Tokens:
         name = shard_name(shard)
         if self.manifest.version == 1:
-            block = BLOCK
-            size = block_bytes(self._dtype)
-            unpack = partial(unpacked, dtype=self._dtype, shard_hash=self.manifest.shards[shard])
+            block = shards_1.BLOCK
+            size = shards_1.block_bytes(self._dtype)
+            unpack = partial(shards_1.unpacked, dtype=self._dtype, shard_hash=self.manifest.shards[shard])
         else:
             layout = block_type(self.manifest.tokens_of(shard), self._dtype)
             block = BLOCK_TOKENS

@@ -23,7 +23,7 @@ from orchestrator.inference.gateway.errors import ApiError
 from sharding.generation.grammars import MAX_UNPACKED
 
 _DEFAULTS = "tessera_defaults"
-"""They are packed among the tokenizer's settings, where the previous release ignores them."""
+"""The key of the sampling defaults, which are packed among the tokenizer's settings."""
 NO_TEMPLATE = (
     "This is a base model without a chat template, so it only continues texts: use /v1/completions, or fine-tune it "
     "on conversations."

@@ -13,6 +13,5 @@ count credit with `standings.py`. `health.py` is `tessera status` for it.
 
 To keep each update small, `run.json` has only the first 1,000 rows while the run trains, and the rows of those who
 compute right now. `omitted_rows` says how many are left out. The last update of a run has all rows, and so does the
-output of `tessera verify URL --all --json`. A page with very many accounts or machines has the format `tessera.page/2`,
-and verifying it needs version 0.8.0 or newer.
+output of `tessera verify URL --all --json`.
 """

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import StringConstraints
 
+from orchestrator.open_run.migrations.page_formats import AS_FORMAT_2
 from orchestrator.open_run.public_page.standings import FOUNDERS, UNITS, Account, Standings
 from orchestrator.telemetry.format.changes import ShownChange
 
@@ -162,8 +163,7 @@ class Summary:
     missing_steps: list[tuple[int, int]] = field(default_factory=list)
     """First and last of each range of steps of which the page has no records."""
     records: list[Records] = field(default_factory=list)
-    format: Literal["tessera.page/1", "tessera.page/2"] = "tessera.page/1"
-    """In format 2, segments of the records may continue each other, and the leaderboard may omit rows."""
+    format: Annotated[Literal["tessera.page/2"], AS_FORMAT_2] = "tessera.page/2"
     omitted_rows: int = 0
     """The number of contributors with credit whom `leaderboard` leaves out while the run trains."""
     about: About = field(default_factory=About)

@@ -9,13 +9,14 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import TypeAdapter, ValidationError
 
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.security.identity import Owner, authority_id
 from orchestrator.environment.output.evaluations import Figure
+from orchestrator.open_run.migrations.page_formats import AS_FORMAT_2
 from orchestrator.open_run.public_page.account_files import AccountChanges, AccountFiles
 from orchestrator.open_run.public_page.curves import Curves
 from orchestrator.open_run.public_page.folder import INDEX, NOW, PREVIEW, STATE, SUMMARY, PageFolder
@@ -54,8 +55,7 @@ class PageState:
     """The part of the last segment that is counted here. The writer may have ended after it has uploaded more."""
     view: int = 0
     """The number of the view to which the last start's decisions have led."""
-    format: Literal["tessera.page-state/1", "tessera.page-state/2"] = "tessera.page-state/1"
-    """A page keeps format 1, which version 0.7.0 reads, until it has a continued segment or a file of accounts."""
+    format: Annotated[Literal["tessera.page-state/2"], AS_FORMAT_2] = "tessera.page-state/2"
     continued: int = 0
     """The number of segments since the last one that was begun with the whole roster."""
     account_files: int = 0
@@ -143,8 +143,6 @@ class PageWriter:
         summary = self._completed(now)
         if not is_last:
             summary = _shortened(summary)
-        if summary.omitted_rows or self._state.format != "tessera.page-state/1":
-            summary = replace(summary, format="tessera.page/2")  # or version 0.7.0 would call the page wrong
         self._folder.write(SUMMARY, _SUMMARY.dump_json(summary))
         self._folder.write(INDEX, render_public_page(summary).encode())
         self._folder.write(NOW, json.dumps({"state": summary.state, "updated": summary.updated}).encode())
@@ -208,7 +206,6 @@ class PageWriter:
         self._number += 1
         if self._state.continued < last.roster.nbytes // ROSTER_BYTES:
             self._state.continued += 1
-            self._state.format = "tessera.page-state/2"
             self._segment = SegmentWriter(last=last)
         else:
             self._state.continued = 0
@@ -227,7 +224,6 @@ class PageWriter:
         state = self._state
         recent = self._accounts.save(self._standings)
         if self._accounts.count:
-            state.format = "tessera.page-state/2"
             starts = [replace(start, forfeits={}) for start in self._standings.starts]
             standings = replace(self._standings, accounts={}, starts=starts)
             state = replace(state, standings=standings, account_files=self._accounts.count, recent=recent)

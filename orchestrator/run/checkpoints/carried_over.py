@@ -36,6 +36,7 @@ from orchestrator.config.checks import check
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.splitting import shard_splits
+from orchestrator.migrations.earlier_starts import with_uncounted_skips
 from sharding.codecs.preparation import calibration_length, is_calibrated
 from sharding.plan.partition import partition
 from sharding.plan.steering import DECAY_START, LAST_STEP, History
@@ -152,8 +153,8 @@ def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
 
 def after_skips(sample: int, commit: int, history: History, settings: CheckpointConfig) -> int:
     """Return the first sample of a resumed run, given that of its manifest, which has no skip at its own commit."""
-    if not history.skips:  # switches that an earlier release has signed name only steps
-        return sample + sum(samples for step, samples in settings.skips_before if step >= commit)
+    if not history.skips:
+        return with_uncounted_skips(sample, commit, settings)
     for first, stop in sorted(history.skips):
         if first <= sample < stop:
             sample = stop

@@ -21,6 +21,7 @@ from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.best import why_not_comparable
 from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, saved_settings
 from orchestrator.config.run_config import RunConfig
+from orchestrator.migrations.earlier_starts import resumed_in_own_store
 from orchestrator.run.checkpoints.store_choice import is_last_checkpoint
 
 _NAMED = 8
@@ -101,10 +102,9 @@ def _ancestors(
             if run not in seen and (id := CheckpointId.parse(folder)) is not None:
                 seen.add(run)
                 yield run, id
-        # Earlier releases have only recorded where a run began. That checkpoint may be gone, but not its timeline.
-        if start.get("resume_commit") is None or start.get("resume") != start.get("url"):
+        if (began := resumed_in_own_store(start)) is None:
             return
-        last = CheckpointId(start.get("resume_timeline") or 0, start["resume_commit"])
+        last = began  # that checkpoint may be gone, but not its timeline
         parents = [id for id in found if id.timeline == last.timeline < manifest.id.timeline]
         if not parents:
             return

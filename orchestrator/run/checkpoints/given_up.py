@@ -13,6 +13,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.changed_settings import saved_settings
 from orchestrator.config.run_config import RunConfig
+from orchestrator.migrations.earlier_starts import has_skipped_as
 from orchestrator.run.checkpoints.own_training import is_same_training
 
 
@@ -59,11 +60,8 @@ def follows_choice(manifest: Manifest, config: RunConfig) -> bool:
     """Whether an earlier start of this command has written a checkpoint, after it has gone back or skipped."""
     settings = config.checkpoint
     saved = saved_settings(manifest).get("checkpoint", {})
-    if choice := saved.get("applied_choice"):
-        is_same = choice == settings.applied_choice
-    else:  # up to 0.12.0, only a skip has left a trace
-        is_same = bool(settings.skip_steps) and saved.get("skip_steps") == settings.skip_steps
-        is_same &= settings.resume_commit in (None, saved.get("resume_commit"))
+    choice = saved.get("applied_choice")
+    is_same = choice == settings.applied_choice if choice else has_skipped_as(saved, settings)
     return is_same and settings.resume == settings.url and is_same_training(manifest, config, but=("train.steps",))
 
 

@@ -138,12 +138,12 @@ def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, co
             for further_lines in _FURTHER_LINES.all():
                 for line in further_lines(connection.run_id, status):
                     console.print(line)
-            if status.hosted and not address and (report := find_report(connection.run_id)) is not None:
+            if not (status.shows_details or address) and (report := find_report(connection.run_id)) is not None:
                 console.print(f"Report: {report / 'report.html'}")
 
 
 def _picture(connection: RunConnection, status: MeshStatus, *, verbose: bool) -> RenderableType:
-    tables = render_status(status, is_plain=status.hosted and not verbose)
+    tables = render_status(status, is_plain=not (status.shows_details or verbose))
     for highlight in _HIGHLIGHTS.all():
         if sentence := highlight(connection, status):
             tables = Group(tables, Text(sentence, "bold"))

@@ -18,7 +18,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, DiedAtStartError, reason
-from actors.interface.site import has_one_owner
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.mesh_actor import MeshActor
@@ -26,7 +25,7 @@ from actors.participant.storage.state_dir import delete_owner, owner_folder
 from actors.run_events.base import RunEvent
 from actors.transport.security.identity import Owner
 from orchestrator.artifacts.trustee.sealed_run import announce
-from orchestrator.config.extension import kind_of_run
+from orchestrator.config.extension import involves_others, kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.cluster.machines import reserved_nodes
 from orchestrator.run.cluster.memory_check import check_memory, with_memory_shares
@@ -183,7 +182,7 @@ def launch(
             certificates = [(b"", b"")] * len(specs)  # they are in the tickets' folders
         here = {peer: spec.stage.index for spec, (peer, _, _) in zip(specs, opened, strict=True)}
         note = site_note(config, before, here)
-        if note and not has_one_owner(config.site, config.layout, config.checkpoint):
+        if note and involves_others(config):
             tell(note)
         announce(config, genesis)
         calls = [actor.listen.remote(*pair) for actor, pair in zip(actors, certificates, strict=True)]

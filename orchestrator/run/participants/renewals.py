@@ -13,12 +13,13 @@ from actors.participant.storage.state_dir import owner_folder_at
 from actors.transport.security.identity import DAYS, Owner
 from actors.transport.security.vouchers import renewal_for
 from actors.transport.wire.errors import IdentityError
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.run_config import RunConfig
 
 INTERVAL_S = 1800.0
 """The seconds between two looks. A home that works for one hour a day is found."""
-CLUB_INTERVAL_S = 20.0
-"""A club may rest for years after one evening. So the short tickets of release 0.5.0 are made long at once."""
+LASTING_INTERVAL_S = 20.0
+"""Where tickets have to last, a short one is made long at once: the run may rest for years after one evening."""
 DUE_SHARE = 0.5
 """The fraction of a ticket's lifetime that marks it as due for renewal. The owner may be away for the rest of it."""
 ANSWER_S = 5.0
@@ -47,14 +48,14 @@ class PeriodicRenewal:
 
     def __init__(self, config: RunConfig) -> None:
         self._folder = owner_folder_at(config.site, config.run_id)
-        self._is_club = config.site.returns
-        self._interval_s = CLUB_INTERVAL_S if self._is_club else INTERVAL_S
+        self._must_last = kind_of_run(config).has_lasting_tickets
+        self._interval_s = LASTING_INTERVAL_S if self._must_last else INTERVAL_S
         self._due_at = time.monotonic() + self._interval_s
 
     def __call__(self, actor: Any) -> None:
         """Renew what is due. What fails is tried again next time."""
         if time.monotonic() >= self._due_at:
             self._due_at = time.monotonic() + self._interval_s
-            share, days = (0.0, DAYS) if self._is_club else (DUE_SHARE, 0)
+            share, days = (0.0, DAYS) if self._must_last else (DUE_SHARE, 0)
             with contextlib.suppress(IdentityError, OSError, ray.exceptions.RayError):
                 send_renewals(actor, Owner.load(self._folder), share, days)

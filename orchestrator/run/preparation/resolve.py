@@ -12,7 +12,7 @@ from actors.membership.view import Member
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import DataFound
 from actors.run_events.settings import SettingNotApplied
-from orchestrator.artifacts.migrations.format_1 import has_fingerprint
+from orchestrator.artifacts.migrations.format_1 import is_given_fingerprint
 from orchestrator.config.checks import with_model_share
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.derived_defaults import rounding_lines
@@ -247,7 +247,7 @@ def resolve_data(
         report_event(DataFound(tuple(lines), tokens.padding_share()))
     _tell(unused_with_data(config, found), config, console, report_event)
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):
-        if expected and expected != found.fingerprint and not _is_old_fingerprint(config, expected):
+        if expected and expected != found.fingerprint and not is_given_fingerprint(config, expected):
             hint = " (stdlib needs the same Python release)" if source == STANDARD_LIBRARY else ""
             hint = ", with the same weights" if data.mix else hint
             why = difference(found.fingerprint, expected, has_validation=bool(data.validation))
@@ -276,11 +276,8 @@ def resolve_data(
 
 
 def _with_splits(config: RunConfig) -> RunConfig:
-    """Return the config with `data.splits`. A ticket has them already. Raises DataError.
-
-    A club has none, because members of earlier releases could not read a notice with them.
-    """
-    if config.mesh.has_ticket or config.mesh.hosted or config.train.has_pairs or not config.site.trains:
+    """Return the config with `data.splits`. A ticket has them already. Raises DataError."""
+    if config.mesh.has_ticket or config.train.has_pairs or not config.site.trains:
         return config
     splits = shard_splits(config.data, config.train)
     return dataclasses.replace(config, data=dataclasses.replace(config.data, splits=splits))
@@ -299,12 +296,6 @@ def _without_corpus(config: RunConfig) -> RunData:
     tokenizer = tokenizer or chosen_tokenizer(data).parse().fingerprint
     fingerprint = data.fingerprint or tokenizer  # with one, sites may have their tokenizer anywhere
     return RunData(fingerprint, config.model.vocab_size or ByteTokenizer.vocab_size, tokenizer)
-
-
-def _is_old_fingerprint(config: RunConfig, expected: str) -> bool:
-    """Whether `data.fingerprint` is that of these data in a config that the first release has stored."""
-    is_given = expected == config.data.fingerprint and not config.data.tokenizer_hash
-    return is_given and has_fingerprint(config.data, config.train.seq_len, expected)
 
 
 def _with_data(config: RunConfig, data: RunData) -> RunConfig:

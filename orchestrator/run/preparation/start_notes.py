@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from operator import attrgetter
 
 from actors.run_events.settings import SettingNotApplied
-from actors.steps.shared.setup import RARE_ROUNDS, StepSections, equal_length
+from actors.steps.shared.setup import RARE_ROUNDS, equal_length
 from orchestrator.artifacts.saved.saved_tokenizer import sentencepiece_of
 from orchestrator.config.custom_codec import codec_flaw, may_continue
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.stored.given_ids import has_only_numbers
 from orchestrator.data.tokens.tokenizer import Tokenizer
@@ -78,14 +79,9 @@ def round_notes(config: RunConfig) -> list[str]:
     """Return a sentence for each setting that shortens rounds, or does not happen just when it says."""
     interval = config.averaging.interval
     every = config.train.validate_every
-    notes = []
+    notes = [note for extension in CONFIG_EXTENSIONS.all() for note in extension.round_notes(config)]
     if interval == 1:
-        return [_without_rounds(config)] if config.averaging.flowing else []
-    if config.averaging.flowing and not StepSections(**StepSections.taken_from(config)).has_flowing_rounds:
-        notes.append(
-            "averaging.flowing has no effect, so rounds wait for their slowest member: it needs the last stage in "
-            "layout.reserved_stages, consensus.liars=0, and no preference pairs."
-        )
+        return notes
     ends = {"train.validate_every": every} if every >= RARE_ROUNDS * interval else {}
     ends["checkpoint.interval"] = config.checkpoint.interval
     growth = config.averaging.growth
@@ -108,14 +104,6 @@ def round_notes(config: RunConfig) -> list[str]:
             f"train.validate_every={every} makes it due."
         )
     return notes
-
-
-def _without_rounds(config: RunConfig) -> str:
-    holders = ", and holders compute the optimizer's step on their CPUs" if config.layout.has_holders else ""
-    return (
-        "With averaging.interval=1, every step waits for the slowest member"
-        f"{holders}. Flowing rounds need averaging.interval=2 or more."
-    )
 
 
 def export_lines(config: RunConfig, tokenizer: Tokenizer) -> Iterator[str]:

@@ -20,9 +20,9 @@ AWAY = ("○", "bright_black")
 """The symbol and colour of both in a hosted run."""
 
 
-def look_of(state: str, *, hosted: bool) -> tuple[str, str, str]:
+def look_of(state: str, *, members_return: bool) -> tuple[str, str, str]:
     """Return the word, the symbol and the colour of a state."""
-    return ("away", *AWAY) if hosted and state in ABSENT else (state, *STATES.get(state, ("?", "white")))
+    return ("away", *AWAY) if members_return and state in ABSENT else (state, *STATES.get(state, ("?", "white")))
 
 
 def empty_stages(status: MeshStatus) -> list[int]:

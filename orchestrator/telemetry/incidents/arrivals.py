@@ -221,7 +221,7 @@ def awaited(status: MeshStatus, expected: Sequence[str]) -> str:
     """
     states = {member.name: member.state for member in status.participants}
     missing = [name for name in expected if states.get(name, "dead") in ("dead", "left")]
-    if (status.hosted or not missing) and (needed := waiting_for(status)):
+    if (status.members_return or not missing) and (needed := waiting_for(status)):
         return needed
     if missing:
         return f"waiting for {len(missing)} of {len(expected)} participants: {names(missing)}"

@@ -55,7 +55,7 @@ SUBJECTS = ("participant", "peer", "name", "leader")
 """Fields that say who reports, not what."""
 WAITS = ("TrusteesAwaited", "KeepersAwaited")
 """The events that hold only until their participant has its state."""
-USUAL_IN_A_CLUB = ("CorpusMissing", "CorpusReadable", "CodecChecked")
+_USUAL_AFTER_A_RETURN = ("CorpusMissing", "CorpusReadable", "CodecChecked")
 """The events that a club's members see only with `--verbose`."""
 MIN_PAUSE_S = 5.0
 """Shorter pauses are part of what caused them."""
@@ -242,18 +242,18 @@ class IncidentLog:
     Args:
         began: when the user started the run, Unix time in seconds as everywhere here.
         expected: participants that the run begins with; 0 if that is not known.
-        hosted: whether it is normal that members are away.
+        members_return: whether it is normal that members are away.
     """
 
-    def __init__(self, began: float, expected: int = 0, *, hosted: bool = False) -> None:
+    def __init__(self, began: float, expected: int = 0, *, members_return: bool = False) -> None:
         self._waiting: list[tuple[float, int, Event | StepTime]] = []
         self._count = itertools.count()
         self._history = RunHistory()
-        self._notices = Notices(self._history, USUAL_IN_A_CLUB if hosted else ())
+        self._notices = Notices(self._history, _USUAL_AFTER_A_RETURN if members_return else ())
         self._arrivals = Arrivals(self._history, began, expected)
         self._outages = Outages(self._history)
         self._pauses = Pauses(self._history)
-        self._absences = Absences(self._history) if hosted else None
+        self._absences = Absences(self._history) if members_return else None
 
     def add(self, event: Event) -> None:
         """Take an event. Several participants may report the same."""

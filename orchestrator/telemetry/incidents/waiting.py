@@ -36,7 +36,7 @@ def _ways(status: MeshStatus) -> dict[str, str]:
 def only_way(status: MeshStatus) -> str:
     """Return a warning if the members of a club meet through a single machine, or else an empty text."""
     ways = list(_ways(status).values())
-    if not status.hosted or len(ways) != 1 or sum(not one.address for one in status.participants) < 2:
+    if not status.members_return or len(ways) != 1 or sum(not one.address for one in status.participants) < 2:
         return ""
     advice = "a friend lets her router open a port, by starting with `tessera join mesh.map_port=true`"
     if status.relays:
@@ -102,7 +102,7 @@ def waiting_for(status: MeshStatus) -> str:
     if status.phase in _OVER:
         return ""
     if needs := [f"{who} ({why})" if who else f"a machine for {why}" for who, why in _needs(status)]:
-        is_cut_off = status.hosted and status.phase != RunPhase.STARTING and not _ways(status)
+        is_cut_off = status.members_return and status.phase != RunPhase.STARTING and not _ways(status)
         return f"waiting for {names(needs)}{CUT_OFF * is_cut_off}{_way_out(status)}"
     return status.paused and f"waiting: {status.paused}"
 

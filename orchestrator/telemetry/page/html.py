@@ -258,7 +258,8 @@ def _mesh(report: Mapping[str, Any]) -> _Section:
     entries = [("activations and their gradients", "boundary-bytes")]
     entries += [(f"gradient averaging, {size(average)} per step", "averaging-bytes")] if average else []
     members = [
-        one | {"state": look_of(one["state"], hosted=members_return(report))[0]} for one in report["participants"]
+        one | {"state": look_of(one["state"], members_return=members_return(report))[0]}
+        for one in report["participants"]
     ]
     picture = mesh_picture(members, speed, mean)
     devices = Counter(one["devices"] for one in report["participants"] if one.get("devices"))

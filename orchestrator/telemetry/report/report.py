@@ -258,7 +258,7 @@ class Report:
         self._lanes = ParticipantTimelines()
         self._profile = RunProfile(codec_of(self._config))
         self._started = self._clock()
-        self.incidents = IncidentLog(self._started, self._expected, hosted=self.style.members_return)
+        self.incidents = IncidentLog(self._started, self._expected, members_return=self.style.members_return)
         self._ended: float | None = None
         self._outcome: str | None = None
         self._failure = ""

@@ -54,7 +54,10 @@ def stage_map(status: MeshStatus) -> Group:
     """Return a line for each stage, at most MAX_STAGES, with its layers and its participants."""
     stages = _by_stage(status)
     total = _layers(status)
-    lines = [_stage_line(stage, members, total, status.hosted) for stage, members in list(stages.items())[:MAX_STAGES]]
+    lines = [
+        _stage_line(stage, members, total, status.members_return)
+        for stage, members in list(stages.items())[:MAX_STAGES]
+    ]
     if len(stages) > MAX_STAGES:
         lines.append(Text(f"… and {len(stages) - MAX_STAGES} more stages", "dim"))
     return Group(*lines, *_unfilled(status))
@@ -74,7 +77,7 @@ def _unfilled(status: MeshStatus) -> list[Text]:
     return lines
 
 
-def _stage_line(stage: int, members: list[ParticipantStatus], total: int, hosted: bool) -> Text:
+def _stage_line(stage: int, members: list[ParticipantStatus], total: int, members_return: bool) -> Text:
     """The terminal cuts the line at its edge, so the most important comes first."""
     active = sum(member.state == "active" for member in members)
     crowded = len(members) > MAX_DETAILED
@@ -83,7 +86,7 @@ def _stage_line(stage: int, members: list[ParticipantStatus], total: int, hosted
     line.append_text(layer_bar(members[0], total))
     line.append(f" {active}/{len(members)}".ljust(5), "" if active == len(members) else "yellow")
     for member in shown:
-        line.append("  ").append_text(_named(member, speed=not crowded, hosted=hosted))
+        line.append("  ").append_text(_named(member, speed=not crowded, members_return=members_return))
     return line
 
 
@@ -134,7 +137,7 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
     if status.refused:
         reasons = ", ".join(f"{shorten(reason, 60)} {number}×" for reason, number in sorted(status.refused.items()))
         parts += [Text(), Text(f"refused messages: {reasons}", "yellow")]
-    if status.hosted:
+    if status.members_return:
         status = replace(status, events=tuple(event for event in status.events if event.name not in OF_ABSENCE))
     if status.events:
         parts += [Text(), *_events(status)]
@@ -183,7 +186,7 @@ def status_json(status: MeshStatus) -> dict[str, Any]:
 
 def _headline(status: MeshStatus, *, is_plain: bool) -> Text:
     colour = {"failed": "red", "finished": "green"}.get(status.phase, "cyan")
-    phase = "waiting" if status.hosted and waiting_for(status) else status.phase
+    phase = "waiting" if status.members_return and waiting_for(status) else status.phase
     line = Text(shorten(status.run_id, 40), "bold").append("  ").append(phase, f"bold {colour}")
     line.append(f"  step {status.step}/{status.total_steps}" if status.total_steps else "")  # none if it only serves
     line.append("" if is_plain else f"  commit {status.commit}")
@@ -211,7 +214,7 @@ def _participants(status: MeshStatus) -> Table:
     total = _layers(status)
     for members in _by_stage(status).values():
         for member in members:
-            state, mark, colour = look_of(member.state, hosted=status.hosted)
+            state, mark, colour = look_of(member.state, members_return=status.members_return)
             what = layers(member.first_layer, member.last_layer, member.embedding, member.head)
             table.add_row(
                 Text(f"{mark} ", colour).append(shorten(member.name, 40), "default"),
@@ -237,7 +240,7 @@ def device_lines(status: MeshStatus) -> list[Text]:
 def vote_lines(status: MeshStatus) -> list[Text]:
     """Return why the run is paused, who votes unless all do, whether they are too few, and which voters are lost."""
     lines = [Text(f"PAUSED: {shorten(status.paused, 500)}", "bold yellow")] if status.paused else []
-    if (status.hosted or not lines) and (needed := waiting_for(status)):
+    if (status.members_return or not lines) and (needed := waiting_for(status)):
         lines = [Text(shorten(needed, 500), "cyan")]
     if status.non_voters:
         members = len(status.votes) + len(status.non_voters)
@@ -246,7 +249,7 @@ def vote_lines(status: MeshStatus) -> list[Text]:
     if status.committed_view > 0 and status.tolerated_liars < status.liars:
         lines.append(Text(too_few_voters(status.liars, len(status.votes)), "bold yellow"))
     lost = [vote for vote in status.votes if vote.lost]
-    if lost and status.committed_view > 0 and not status.hosted:
+    if lost and status.committed_view > 0 and not status.members_return:
         names = _first([f"{vote.name} ({vote.lost})" for vote in lost], 9)
         text = f"view {status.committed_view}: {len(lost)} of {len(status.votes)} participants are lost: "
         lines.append(Text(text + names, "yellow"))
@@ -263,9 +266,9 @@ def view_lines(status: MeshStatus) -> list[Text]:
     else:
         line.append("all agree", "green")
     lines = [line]
-    if status.health and not (status.hosted and status.away):
+    if status.health and not (status.members_return and status.away):
         lines.append(Text(f"health score {status.health} of 8 (0 is best): the observer misses answers", "yellow"))
-    if status.beyond and not status.hosted:
+    if status.beyond and not status.members_return:
         text = f"PARTITION: {len(status.beyond)} members became unreachable together: {_first(status.beyond)}"
         lines.append(Text(text, "bold red"))
     if status.split:
@@ -303,7 +306,7 @@ def _mesh(status: MeshStatus) -> Table:
     table.add_column("suspected by", no_wrap=True, overflow="ellipsis", max_width=22)
     ordered = sorted(status.participants, key=lambda member: (member.state == "active", member.stage, member.name))
     for member in ordered[:MAX_MEMBERS]:
-        state, mark, colour = look_of(member.state, hosted=status.hosted)
+        state, mark, colour = look_of(member.state, members_return=status.members_return)
         table.add_row(
             Text(shorten(member.name, 40)),
             Text(f"{mark} {state}", colour),
@@ -349,8 +352,8 @@ def _events(status: MeshStatus) -> list[Text]:
     ]
 
 
-def _named(member: ParticipantStatus, *, speed: bool, hosted: bool) -> Text:
-    state, mark, colour = look_of(member.state, hosted=hosted)
+def _named(member: ParticipantStatus, *, speed: bool, members_return: bool) -> Text:
+    state, mark, colour = look_of(member.state, members_return=members_return)
     text = Text(f"{mark} ", colour).append(shorten(member.name, 20), "default")
     if member.is_holder:
         text.append(" holder", "dim")

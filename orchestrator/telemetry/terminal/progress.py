@@ -77,7 +77,7 @@ class _Wait:
 
     def take(self, status: MeshStatus) -> None:
         if status.phase == RunPhase.STARTING:
-            self._at_start = waiting_for(status) if status.hosted else ""
+            self._at_start = waiting_for(status) if status.members_return else ""
             self.text = ""
             return
         now = self._clock()
@@ -85,7 +85,7 @@ class _Wait:
         if (text := waiting_for(status)) != self.text:
             self._since = now
         has_left = any(one.state == "left" and one.name in status.away for one in status.participants)
-        self.is_calm = status.hosted and now - (self._since if has_left and text else self._first_at) < CALM_S
+        self.is_calm = status.members_return and now - (self._since if has_left and text else self._first_at) < CALM_S
         self.text = text
 
 
@@ -156,7 +156,7 @@ class LineProgress:
     def status(self, status: MeshStatus) -> None:
         """Print the steps of a round of local steps as they are completed, and for whom a hosted run waits."""
         self._wait.take(status)
-        if status.hosted and status.phase != RunPhase.STARTING:
+        if status.members_return and status.phase != RunPhase.STARTING:
             self._say_paused()
             self._say_waiting()
         self._stats.steps = status.total_steps or self._stats.steps

@@ -46,7 +46,14 @@ class Job:
         self.notes.commit(SimpleNamespace(commit=step, loss=loss))
         figures = {"awaited": awaited, "relays": relays}
         self.notes.status(
-            replace(mesh_status([], step, 60), phase=RunPhase.TRAINING, hosted=True, paused="", **figures)
+            replace(
+                mesh_status([], step, 60),
+                phase=RunPhase.TRAINING,
+                members_return=True,
+                shows_details=False,
+                paused="",
+                **figures,
+            )
         )
 
 

@@ -36,7 +36,9 @@ def club(number, stages, *away, **changes):
     votes = tuple(VoteStatus(one.name, one.name, 1, "cannot be reached" * (one.name in away)) for one in members)
     status = runs.status([one for one in members if one.name not in away], 3, 100)
     gone = {one.name: one.stage for one in members if one.name in away}
-    status = replace(status, hosted=True, stages=stages, away=gone, votes=votes, quorum=number // 2 + 1)
+    status = replace(
+        status, members_return=True, shows_details=False, stages=stages, away=gone, votes=votes, quorum=number // 2 + 1
+    )
     return replace(status, committed_view=2, **changes)
 
 
@@ -137,7 +139,7 @@ def test_the_live_display_names_nobody_in_the_first_minute_of_a_club(hosted, sec
     clock = runs.Clock()
     console = PlainConsole(file=io.StringIO(), width=160)
     live = LiveProgress(console, clock=clock)
-    status = club(2, 2, "ben", hosted=hosted)
+    status = club(2, 2, "ben", members_return=hosted)
     live.status(status)
     clock.now += seconds
     live.status(status)
@@ -154,7 +156,7 @@ def test_a_club_that_is_starting_misses_nobody_for_a_minute(display, hosted, sec
     clock = runs.Clock()
     console = PlainConsole(file=io.StringIO(), width=160)
     progress = display(console, clock=clock)
-    status = club(2, 2, "ben", phase="starting", hosted=hosted)
+    status = club(2, 2, "ben", phase="starting", members_return=hosted)
     clock.now += seconds
     progress.status(status)
     progress.phase(awaited(status, []))
@@ -163,7 +165,7 @@ def test_a_club_that_is_starting_misses_nobody_for_a_minute(display, hosted, sec
 
 
 def test_a_guest_without_a_stage_and_an_empty_stage_are_shown():
-    status, console = club(1, 2, hosted=False, phase="starting", without_stage=("[gus]",)), watched()[3]
+    status, console = club(1, 2, members_return=False, phase="starting", without_stage=("[gus]",)), watched()[3]
     assert awaited(status, []) == "waiting for a machine for stage 1"
     assert "ready" not in awaited(replace(status, stages=1), [])
     console.print(render_status(status))

@@ -33,7 +33,9 @@ def status(phase, **states):
         for one, name in members
     ]
     away = {one.name: one.stage for one in named if one.name in states}
-    return replace(runs.status(named, 40, 40), phase=phase, stages=3, away=away, hosted=True)
+    return replace(
+        runs.status(named, 40, 40), phase=phase, stages=3, away=away, members_return=True, shows_details=False
+    )
 
 
 def states(view):

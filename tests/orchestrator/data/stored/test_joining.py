@@ -161,3 +161,9 @@ def test_only_a_fault_of_the_server_is_an_outage(status: int, is_outage: bool, m
     with pytest.raises(DataError) as caught:
         Place(Store.open("memory://away"), "away").whole("a", 1)
     assert isinstance(caught.value, NoAnswerError) == is_outage
+
+
+def test_a_club_tells_its_members_the_split_too(tmp_path) -> None:
+    alone = configured(f"data.source={published(TEXTS + TEXTS[:40], f'memory://{tmp_path.name}')}", "train.steps=2")
+    host = resolve_data(replace(alone, mesh=replace(alone.mesh, hosted=True)))
+    assert shared_settings_of(host)["data.splits"] == resolve_data(alone).data.splits != []

@@ -16,15 +16,27 @@ import pytest
 from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import ConfigError
 from orchestrator.data.errors import DataError
-from orchestrator.data.stored.shard_format import BLOCK_TOKENS, block_type, checked_ids, pack_blocks, packed
+from orchestrator.data.stored.shard_format import BLOCK_TOKENS, block_type, checked_ids, pack_blocks
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.stored.source_digest import open_signed, source_digest, unchecked_sources
+from orchestrator.migrations import shards_1
 from orchestrator.run.preparation.resolve import resolve_data
 from tests.checkpoint.support.store_urls import bucket  # noqa: F401
 from tests.orchestrator.data.stored.corpora import TEXTS, configured, opened, samples, write, write_rows
 
 FORMAT_1 = Path(__file__).parents[3] / "releases" / "shards"
 MANIFEST = Path("shards/tessera-shards.json")
+
+
+def packed(ids, tokens, shard_hash):
+    """Return the file of a shard of version 1. `ids` are its `tokens`, and the next one if there is any."""
+    blocks = -(-tokens // shards_1.BLOCK)
+    padded = np.zeros(blocks * shards_1.BLOCK + 1, ids.dtype)
+    padded[: len(ids)] = ids
+    rows = np.zeros(blocks, shards_1.block_type(ids.dtype))
+    rows["ids"] = np.lib.stride_tricks.sliding_window_view(padded, shards_1.BLOCK + 1)[:: shards_1.BLOCK]
+    rows["crc"] = shards_1.checksums(rows, shard_hash, 0)
+    return rows.tobytes()
 
 
 @pytest.fixture

@@ -42,7 +42,7 @@ def test_a_roster_larger_than_a_segment_costs_a_decision_no_more_also_across_res
                 run.publish()
             added.append(recorded_bytes(run) - before)
             assert is_proven(run)
-            assert summary(run)["format"] == ("tessera.page/1" if machines == 1 else "tessera.page/2")
+            assert summary(run)["format"] == "tessera.page/2"
     assert added[1] < 1.1 * added[0]
 
 
