@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import shlex
+from base64 import b64encode
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from sharding.packages import TORCH
 
@@ -33,11 +34,46 @@ def install_command(source: str) -> str:
 
     Raises ValueError.
     """
-    requirement = shlex.quote(f"tessera-train @ {_url(source)}")
+    url, login = _without_password(_url(source))
+    requirement = shlex.quote(f"tessera-train @ {url}")
     install = f"uv tool install --python {PYTHON} {requirement} --with '{TORCH}'"
     backend = '--torch-backend "${UV_TORCH_BACKEND:-${torch_build:-auto}}"'
     # The second attempt is for an older uv, and for a network that reaches only a mirror of PyPI.
-    return f"{GET_UV}; {CHOOSE_BUILD}; {install} {backend} || {install}"
+    attempts = f"{install} {backend} || {install}"
+    if login:  # a subshell, so that the user's shell does not keep the password
+        attempts = f"({login}; {attempts})"
+    return f"{GET_UV}; {CHOOSE_BUILD}; {attempts}"
+
+
+def _without_password(url: str) -> tuple[str, str]:
+    """Return a URL without its password or token, and the shell commands that pass that on to uv and git.
+
+    Every account of a machine can read the arguments of uv and git, but not their environment. `export` and `printf`
+    are built into the shell, so their arguments belong to no process.
+    """
+    parts = urlsplit(url)
+    scheme = parts.scheme.removeprefix("git+")
+    if scheme not in ("http", "https") or not (parts.username or parts.password):
+        return url, ""
+    user = unquote(parts.username or "")
+    password = unquote(parts.password or "")
+    secret, _, host = parts.netloc.rpartition("@")
+    plain = url.replace(f"{secret}@", "", 1)
+    if url.startswith("git+"):
+        key = shlex.quote(f"http.{scheme}://{host}/.extraHeader")
+        header = f"Authorization: Basic {b64encode(f'{user}:{password}'.encode()).decode()}"
+        return plain, f"export GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0={key} GIT_CONFIG_VALUE_0='{header}'"
+    if not f"{user}{password}".isprintable():
+        raise ValueError("the password in the URL cannot have control characters")
+    entry = shlex.quote(f"machine {parts.hostname} login {_netrc_word(user)} password {_netrc_word(password)}")
+    # The copy keeps the user's own logins, as for a mirror of PyPI.
+    write = f"""{{ cat "${{NETRC:-$HOME/.netrc}}" 2>/dev/null; printf '\\n%s\\n' {entry}; }} >"$logins\""""
+    return plain, f"""logins=$(mktemp) || exit; trap 'rm -f "$logins"' EXIT; {write}; export NETRC="$logins\""""
+
+
+def _netrc_word(text: str) -> str:
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{escaped}"'
 
 
 def _url(source: str) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import netrc
 import os
 import shutil
 import subprocess
@@ -54,6 +56,33 @@ def test_the_line_fetches_uv_installs_and_only_then_joins(tmp_path, monkeypatch,
 )
 def test_a_source_is_a_repository_unless_it_is_a_wheel(source, url):
     assert f"'tessera-train @ {url}'" in install_command(source)
+
+
+def run_with_password(tmp_path, source, uv):
+    """Return the arguments of the line's uv, and what this script prints in its place."""
+    program(tmp_path / "uv", f'echo "$@"; {uv}')
+    variables = {"HOME": str(tmp_path), "TMPDIR": str(tmp_path), "PATH": f"{tmp_path}:{os.defpath}"}
+    line = f'{install_command(source)} && test -z "$NETRC$GIT_CONFIG_COUNT"'
+    done = subprocess.run(["/bin/sh"], input=line, env=variables, capture_output=True, text=True, check=True)
+    return done.stdout.splitlines()
+
+
+def test_the_password_of_a_repository_reaches_git_and_no_list_of_processes(tmp_path):
+    ask = "git config --get-urlmatch http.extraHeader https://{}/t.git || echo nothing"
+    uv = f"{ask.format('example.org:8443')}; {ask.format('other.example')}"
+    arguments, *headers = run_with_password(tmp_path, "https://olga:it's%40secret@example.org:8443/t.git@v1", uv)
+    assert "@ git+https://example.org:8443/t.git@v1 " in arguments and "secret" not in arguments
+    assert headers == [f"Authorization: Basic {base64.b64encode(b"olga:it's@secret").decode()}", "nothing"]
+
+
+def test_the_password_of_a_wheel_is_in_a_private_file_until_uv_has_ended(tmp_path):
+    (tmp_path / ".netrc").write_text("machine mirror.example login own password kept")
+    source = "https://olga:it's%20%22$ecret%5C@example.org/t.whl"
+    arguments, path = run_with_password(tmp_path, source, 'echo "$NETRC"; cp -p "$NETRC" "$HOME/seen"')
+    assert "@ https://example.org/t.whl " in arguments and "ecret" not in arguments
+    logins = netrc.netrc(tmp_path / "seen").hosts
+    assert (logins["example.org"][::2], logins["mirror.example"][2]) == (("olga", "it's \"$ecret\\"), "kept")
+    assert (tmp_path / "seen").stat().st_mode & 0o077 == 0 and not os.path.exists(path)
 
 
 def test_what_a_run_needs_is_added_only_to_an_environment_that_tessera_has_to_itself(tmp_path, monkeypatch, capfd):
