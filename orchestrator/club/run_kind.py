@@ -41,6 +41,10 @@ class ClubRun(RunKind):
             return "This machine's data.source is not learned. Offer the file to the club on your page."
         return "This machine cannot use its data.source, and gets each step's tokens from those who have the data."
 
+    def folder_suffix(self, config: RunConfig) -> str:
+        """All runs of a club have the same id."""
+        return "" if config.site.trains else "-serve"
+
     def unfinished_line(self, config: RunConfig) -> str:
         """Snapshots have the steps after the last checkpoint."""
         return f"The same command {'continues the training' if config.site.trains else 'serves the model again'}."

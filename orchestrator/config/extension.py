@@ -79,6 +79,10 @@ class RunKind:
         """Return what the user of such a machine hears if it cannot read its `data.source`."""
         return "This machine computes without the run's text, which it does not need."
 
+    def folder_suffix(self, config: RunConfig) -> str:
+        """Return what follows the run id in the name of the report's folder, unless the config says that."""
+        return ""
+
     def unfinished_line(self, config: RunConfig) -> str:
         """Return the last line of a site that ends before its run; nothing to name the newest checkpoint instead."""
         return ""

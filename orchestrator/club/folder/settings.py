@@ -208,5 +208,4 @@ def with_club_store(config: RunConfig, notice: Notice, url: str) -> RunConfig:
         resume="" if config.checkpoint.resume_commit is None else url,
         pinned=pinned_checkpoints(notice.versions),
     )
-    suffix = notice.report or ("-serve" if notice.serves else "")
-    return replace(config, checkpoint=store, telemetry=replace(config.telemetry, folder_suffix=suffix))
+    return replace(config, checkpoint=store, telemetry=replace(config.telemetry, folder_suffix=notice.report))

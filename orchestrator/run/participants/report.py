@@ -19,6 +19,7 @@ from actors.interface.status import Event
 from actors.interface.tallies import Tally
 from actors.participant.storage.stable_storage import has_begun
 from actors.steps.consensus.proof import ProvenDecision
+from orchestrator.config.extension import kind_of_run
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.lessons.scores import reported_scores
@@ -43,8 +44,8 @@ Watch = Callable[[RunConfig, Path, Telemetry], None]
 
 
 def report_folder(config: RunConfig, suffix: str = "") -> Path:
-    """Return the folder for the report files of a run. All runs of a club have the same id."""
-    suffix += config.telemetry.folder_suffix
+    """Return the folder for the report files of a run."""
+    suffix += config.telemetry.folder_suffix or kind_of_run(config).folder_suffix(config)
     return Path(config.telemetry.output) / f"{config.run_id}{suffix}"
 
 
