@@ -15,6 +15,7 @@ from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import FoundersWait, ParticipantExtension, ParticipantParts
 from actors.participant.storage.state_dir import NOTICE, removed_machines
 from actors.steps.consensus.membership_messages import ChangeOrder, ChangeSettings
+from actors.steps.protocol import StepProtocol
 from actors.steps.shared import events
 from actors.steps.shared.policies import ChangePolicy
 from actors.steps.shared.setup import StepSetup
@@ -42,6 +43,7 @@ class ClubMember(ParticipantExtension):
         self._folder = Path(parts.spec.folder).parent if parts.spec.folder else None
         """The member's folder, in which its command leaves files for the participant."""
         self._agreed: AgreedChanges | None = None
+        self._protocol: StepProtocol | None = None
 
     def start(self, bootstrap: tuple[str, ...]) -> None:
         """Follow removals, archive the decisions, and stay in touch with the host."""
@@ -91,6 +93,7 @@ class ClubMember(ParticipantExtension):
 
     def begin(self, spec: ParticipantSpec, context: StepContext, checkpoints: RunCheckpoints) -> None:
         """Propose those changes, and keep the checkpoints to which one of them may send the run back."""
+        self._protocol = checkpoints.protocol
         if (agreed := self._agreed) is None:
             return
         if checkpoints.keeping is not None and not spec.checkpoint.is_on_nodes:
@@ -104,7 +107,7 @@ class ClubMember(ParticipantExtension):
 
     def describe(self, status: MeshStatus) -> MeshStatus:
         """Say that it is normal for members to be away, and spare them the protocol's terms."""
-        return replace(status, members_return=True, shows_details=False)
+        return replace(status, awaited=self._awaited(), members_return=True, shows_details=False)
 
     def _propose(self, order: ChangeOrder) -> None:
         self._parts.tell(events.Received(self._parts.transport.peer_id, ChangeSettings(order)))

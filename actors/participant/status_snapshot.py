@@ -10,7 +10,6 @@ from typing import Protocol
 from actors.interface.site import has_one_owner
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import (
-    AwaitedStatus,
     ContributorStatus,
     Event,
     GroupShare,
@@ -31,7 +30,6 @@ from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.protocol import StepProtocol
-from actors.steps.recovery.lost_stage import lab_names
 from actors.steps.shared.stage_assignment import group_of, holdings_of, largest_share, without_stand_in
 from actors.steps.shared.steering_rules import why_not_steerable
 from actors.steps.shared.step_state import StepContext
@@ -136,18 +134,10 @@ def describe_run(
         config_hash=spec.config_hash,
         not_steerable=why_not_steerable(protocol.context) if protocol else "it has not begun to train yet",
         contributors=_contributors(protocol.context) if protocol else (),
-        awaited=_awaited(protocol) if protocol else None,
         has_one_owner=has_one_owner(spec.site, spec.checkpoint)
         and not any(record.ticket for record in core.records.values()),
         has_removed_voters=protocol is not None and bool(protocol.context.view.removed),
     )
-
-
-def _awaited(protocol: StepProtocol) -> AwaitedStatus | None:
-    if (message := protocol.awaited_labs) is None:
-        return None
-    disks = {stage: lab_names(protocol.context, peers) for stage, peers in message.disks.items()}
-    return AwaitedStatus(disks, lab_names(protocol.context, message.for_checkpoint))
 
 
 def _contributors(context: StepContext) -> tuple[ContributorStatus, ...]:

@@ -12,7 +12,7 @@ Each folder of the core imports only those above it:
 - `rounds/`: a round at the leader and at a replica.
 - `member/`: leading, following, voting and leaving.
 
-`checks/`, `open_run/` and `large_mesh/` are extensions, which the core never imports; see `extension.py`.
+`checks/`, `club/`, `open_run/` and `large_mesh/` are extensions, which the core never imports; see `extension.py`.
 
 To add a message:
 

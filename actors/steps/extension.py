@@ -10,14 +10,18 @@ An extension is a folder of `actors/steps/`, which the core finds by two files a
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from actors.steps.consensus.proof import Signatures
+from actors.steps.member.departure import Departure, Interruption
 from actors.steps.member.leader import Leader
-from actors.steps.member.leader_election import LeaderElection
+from actors.steps.member.leader_election import LeaderElection, Quorum
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
+from actors.steps.pipeline.shard_queue import ShardQueue
+from actors.steps.recovery.checkpoint_saver import CheckpointSaver
+from actors.steps.recovery.local_snapshots import PauseSnapshots
 from actors.steps.rounds.kind import RoundKind
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.stage_worker import StageWorker
@@ -34,6 +38,8 @@ class CoreParts:
     averaging: ReplicaRound
     leader: Leader
     election: LeaderElection
+    quorum: Quorum
+    report: SelfReport
     signatures: Signatures
 
 
@@ -45,12 +51,23 @@ class Extension:
     """Builds the parts that handle its messages and timers. They see every hook, like those of the core."""
     round_kinds: tuple[RoundKind, ...] = ()
     """Each takes the place of exact rounds in the steps to which it applies."""
+    last_parts: Callable[[CoreParts], tuple[Part, ...]] = lambda core: ()
+    """Builds parts that see each hook after all those of the core."""
+    departure: Callable[[SelfReport, PauseSnapshots], Departure] | None = None
+    interruption: Callable[[PauseSnapshots, ShardQueue, CheckpointSaver], Interruption] | None = None
     self_report: type[SelfReport] | None = None
     run_stop: type[RunStop] | None = None
-    """Subclasses that take the place of these parts. Only one extension may replace each."""
+    """These four build subclasses that take the place of the core's parts. Only one extension may replace each."""
 
 
 _EXTENDERS: Hook[Callable[[StepContext], Extension | None]] = Hook("actors.steps", "step_hooks", "extend")
+
+
+def replacement[T](offers: Iterable[T | None]) -> T | None:
+    """Return what the one extension offers that replaces a part; None if the core's own stays."""
+    found = [offer for offer in offers if offer is not None]
+    assert len(found) <= 1, "two extensions replace the same part"
+    return found[0] if found else None
 
 
 def extensions_of(context: StepContext) -> list[Extension]:

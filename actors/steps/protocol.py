@@ -27,17 +27,16 @@ from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.committed_view import CommittedView, Voter, with_founding_committee
 from actors.steps.consensus.decision import Decision
-from actors.steps.consensus.leader_messages import LabsAwaited, StartAveraging
+from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import DecisionProofs, Signatures
 from actors.steps.dispatcher import Arrange, Dispatcher
-from actors.steps.extension import CoreParts, extensions_of
+from actors.steps.extension import CoreParts, extensions_of, replacement
 from actors.steps.member.acceptor import PaxosAcceptor, ProposalCheck
-from actors.steps.member.copied_vote import CopiedVote
 from actors.steps.member.decision_log import DecisionLog
 from actors.steps.member.decision_transfer import DetailsTransfer, RosterTransfer, is_about_details
-from actors.steps.member.departure import Departure, GoingAway, Handover, Interruption
+from actors.steps.member.departure import Departure, Interruption
 from actors.steps.member.glitches import FaultKeeper, Glitches
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.leader import Leader
@@ -52,7 +51,6 @@ from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.recovery.fetcher import StateFetcher
 from actors.steps.recovery.holding_record import HoldingRecord
 from actors.steps.recovery.local_snapshots import LocalSnapshots, PauseSnapshots
-from actors.steps.recovery.lost_stage import AwaitedLabs
 from actors.steps.recovery.provider import StateProvider
 from actors.steps.recovery.view_change import EmptyStages
 from actors.steps.recovery.weight_transfer import WeightFetcher, WeightProvider
@@ -63,6 +61,7 @@ from actors.steps.rounds.stage_worker import StageWorker
 from actors.steps.sender_rules import order_rule
 from actors.steps.shared.effects import Effect, Failed, SaveAcceptorState
 from actors.steps.shared.events import Event, Received
+from actors.steps.shared.part import Part
 from actors.steps.shared.setup import StepSetup
 from actors.steps.shared.stage_assignment import first_assignments
 from actors.steps.shared.step_state import FollowedPlan, StepContext, ThisProcess
@@ -119,7 +118,10 @@ class StepProtocol:
         profile: Callable[[], StepProfile] = StepProfile,
         is_owners: Callable[[bytes, bytes], bool] = lambda body, signature: False,
     ) -> None:
-        process = ThisProcess(memory, spare, vote.restart_count + 1 if vote is not None else 0)
+        process = ThisProcess(memory, spare)
+        if vote is not None:
+            process.restart_count = vote.restart_count + 1
+            process.has_copied_vote = vote.generation < me.generation
         proofs = DecisionProofs(setup.run_id, signatures, owner_signed, setup.config_hash)
         self._context = context = _begin(setup, me, members, vote, process, proofs, now)
         context.is_owners = is_owners
@@ -149,24 +151,27 @@ class StepProtocol:
         self._quorum = quorum = Quorum(context)
         self._leader = leader = Leader(context, saver, kinds)
         election = LeaderElection(context, leader, quorum)
-        report_class = next((extension.self_report for extension in extensions if extension.self_report), SelfReport)
+        report_class = replacement(extension.self_report for extension in extensions) or SelfReport
         report = report_class(context, worker, lambda: averaging.progress)
-        pauses = [PauseSnapshots(context)] if setup.members_return or setup.sites_return else []
-        departure = GoingAway(context, report, *pauses) if setup.members_return else Departure(context, report)
+        pauses = PauseSnapshots(context)
+        make_departure = replacement(extension.departure for extension in extensions)
+        departure = make_departure(report, pauses) if make_departure else Departure(context, report)
         decisions = DecisionLog(context, leader, departure)
         follower = PlanFollower(context, worker, origin, averaging, report, election, traffic, profile)
         stage_state = StageState(context, worker, averaging, provider, fetcher, report)
         check = ProposalCheck(context, leader.admission_queue)
         acceptor = PaxosAcceptor(context, election, report, check)
         joiner_check = JoinerCheck(context, leader, election)
-        # A backup from before this run has no vote in it, which is the oldest possible copy.
-        is_copy = setup.members_return if vote is None else vote.generation < me.generation
-        copied_vote = CopiedVote(context, leader, election, quorum, report, is_copy=is_copy)
-        copies = [copied_vote] if is_copy or setup.members_return else []
-        self._awaited_labs = AwaitedLabs(context)
-        stop_class = next((extension.run_stop for extension in extensions if extension.run_stop), RunStop)
+        stop_class = replacement(extension.run_stop for extension in extensions) or RunStop
 
-        core = CoreParts(worker, averaging, leader, election, signatures)
+        # Only a member that is expected back saves its state when its machine is taken away.
+        interruption_parts: tuple[Part, ...] = ()
+        if make_interruption := replacement(extension.interruption for extension in extensions):
+            interruption_parts = (pauses, make_interruption(pauses, worker.queue, saver))
+        elif setup.members_return or setup.sites_return:
+            interruption_parts = (pauses, Interruption(context, pauses, worker.queue))
+
+        core = CoreParts(worker, averaging, leader, election, quorum, report, signatures)
         # Every part sees each hook. `ORDER` in dispatcher.py has the pairs whose order matters.
         parts = (
             RosterTransfer(context),
@@ -191,7 +196,6 @@ class StepProtocol:
             AbsentVoters(context),
             FaultKeeper(context, leader.may_return),
             *(part for extension in extensions for part in extension.parts(core)),
-            *([self._awaited_labs] if setup.members_return else []),
             stop_class(context, saver, leader),
             weights,
             WeightProvider(context),
@@ -199,15 +203,10 @@ class StepProtocol:
             EmptyStages(context),
             Glitches(context, averaging, report, leader),
             SettingChanges(context, leader),
-            *pauses,
-            *(
-                Handover(context, snapshots, worker.queue, saver)
-                if setup.hands_over
-                else Interruption(context, snapshots, worker.queue)
-                for snapshots in pauses
-            ),
-            *copies,
+            *interruption_parts,
+            *(part for extension in extensions for part in extension.last_parts(core)),
         )
+        self._parts = parts
         rule = order_rule(lambda order: kinds.current.fits(order))
         self._dispatcher = Dispatcher(context, parts, arrange, {StartAveraging: rule})
         decisions.begin()
@@ -218,6 +217,11 @@ class StepProtocol:
     def context(self) -> StepContext:
         """What the parts share."""
         return self._context
+
+    def part[P: Part](self, kind: type[P]) -> P:
+        """Return the one part of this class, so that an extension can read what its own part knows."""
+        (found,) = (part for part in self._parts if isinstance(part, kind))
+        return found
 
     @property
     def finished(self) -> bool:
@@ -245,11 +249,6 @@ class StepProtocol:
     def why_paused(self) -> str:
         """Why nothing can be decided, as far as is known here; empty while steps continue."""
         return self._quorum.why_missing or self._leader.why_paused
-
-    @property
-    def awaited_labs(self) -> LabsAwaited | None:
-        """What the leader of a paused club of labs waits for."""
-        return self._awaited_labs.newest
 
     @property
     def paused(self) -> bool:

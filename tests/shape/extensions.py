@@ -6,6 +6,7 @@ EXTENSIONS = (
     "actors.club",
     "actors.inference",
     "actors.open_run",
+    "actors.steps.club",
     "actors.steps.large_mesh",
     "actors.steps.open_run",
     "orchestrator.club",

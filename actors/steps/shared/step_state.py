@@ -260,6 +260,8 @@ class ThisProcess:
     """Whether it follows its stage without working, as long as others work."""
     restart_count: int = 0
     """Processes of the same generation before this one."""
+    has_copied_vote: bool = False
+    """Whether its stored vote is from a copied or restored folder, so that it may be an old one."""
     leaving: bool = False
     """Whether this participant wants to leave the run."""
     is_interrupted: bool = False

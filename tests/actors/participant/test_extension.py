@@ -35,7 +35,7 @@ def test_a_plain_training_loads_nothing_of_an_extension_but_its_hooks():
     folders = [
         name
         for name in EXTENSIONS
-        if name.startswith(("actors.inference", "actors.club", "actors.open_run", "sharding."))
+        if name.startswith(("actors.inference", "actors.club", "actors.open_run", "actors.steps.club", "sharding."))
     ]
     loaded = {name for name in modules if is_within(name, folders) and name not in folders}
     assert "actors.inference.participant_hooks" in loaded

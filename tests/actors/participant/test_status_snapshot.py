@@ -98,7 +98,6 @@ class Protocol:
     commit: int = 7
     why_paused: str = "1 of 2 participants are here"
     started: bool = False
-    awaited_labs: None = None
 
 
 @pytest.fixture

@@ -13,6 +13,9 @@ import pytest
 from actors.messaging.registry import message_classes
 from actors.steps import dispatcher, protocol
 from actors.steps.checks import step_hooks as checks
+from actors.steps.club.absent_labs import AwaitedLabs
+from actors.steps.club.copied_vote import CopiedVote
+from actors.steps.club.departures import GoingAway, Handover
 from actors.steps.dispatcher import ORDER, Dispatcher, in_order, with_helpers
 from actors.steps.large_mesh.member import SparseReport
 from actors.steps.large_mesh.step_hooks import LargeMesh
@@ -43,6 +46,7 @@ PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(on
 PARTS.remove(protocol.Departure)  # GoingAway takes its place, and inherits its handlers
 PARTS.remove(protocol.Interruption)  # likewise Handover
 PARTS.remove(protocol.SelfReport)  # likewise SparseReport
+PARTS += [AwaitedLabs, CopiedVote, GoingAway, Handover]
 PARTS += [LargeMesh, SparseReport, OpenRunTrust, FlowMemory, FlowReports]
 CONTEXT = context()
 KINDS = RoundKinds(CONTEXT, [FlowingRounds(CONTEXT)])

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from actors.steps.club.absent_labs import ReturningLabs, awaited_disks
 from actors.steps.consensus.leader_messages import LabsAwaited
-from actors.steps.recovery.lost_stage import ReturningLabs, awaited_disks
 from actors.steps.shared.effects import Send
 from tests.actors.steps.support.builders import context_of, decision_of, report_of, survey_of, voters, waiting_of
 
