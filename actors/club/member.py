@@ -10,10 +10,11 @@ from pathlib import Path
 from actors.club.agreed_file import Agreed, requested_commits
 from actors.club.decision_archive import DecisionArchive
 from actors.interface.spec import ParticipantSpec
-from actors.interface.status import MeshStatus
+from actors.interface.status import AwaitedStatus, MeshStatus
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.extension import FoundersWait, ParticipantExtension, ParticipantParts
 from actors.participant.storage.state_dir import NOTICE, removed_machines
+from actors.steps.club.absent_labs import AwaitedLabs, lab_names
 from actors.steps.consensus.membership_messages import ChangeOrder, ChangeSettings
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared import events
@@ -108,6 +109,14 @@ class ClubMember(ParticipantExtension):
     def describe(self, status: MeshStatus) -> MeshStatus:
         """Say that it is normal for members to be away, and spare them the protocol's terms."""
         return replace(status, awaited=self._awaited(), members_return=True, shows_details=False)
+
+    def _awaited(self) -> AwaitedStatus | None:
+        """Return the labs for which the leader of a paused run waits."""
+        if self._protocol is None or (message := self._protocol.part(AwaitedLabs).newest) is None:
+            return None
+        context = self._protocol.context
+        disks = {stage: lab_names(context, peers) for stage, peers in message.disks.items()}
+        return AwaitedStatus(disks, lab_names(context, message.for_checkpoint))
 
     def _propose(self, order: ChangeOrder) -> None:
         self._parts.tell(events.Received(self._parts.transport.peer_id, ChangeSettings(order)))
