@@ -19,7 +19,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
-from importlib.metadata import entry_points
+from importlib.metadata import EntryPoints, entry_points
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -79,7 +79,7 @@ def is_custom(kind: str, name: str) -> bool:
 
 def known_names(kind: str) -> list[str]:
     """Return the names of the built-in parts of a kind, and then those of the custom ones that this process finds."""
-    custom = {*entry_points(group=f"tessera.{kind}s").names, *_registered_names(kind)}
+    custom = {*_entry_points(kind).names, *_registered_names(kind)}
     return [*BUILT_IN.get(kind, ()), *sorted(custom)]
 
 
@@ -94,8 +94,12 @@ def find_part(kind: str, name: str, expected_hash: str | None = None) -> Part:
     return part
 
 
+def _entry_points(kind: str) -> EntryPoints:
+    return entry_points(group="tessera.losses" if kind == "loss" else f"tessera.{kind}s")
+
+
 def _installed(kind: str, name: str) -> Part:
-    installed = entry_points(group=f"tessera.{kind}s")
+    installed = _entry_points(kind)
     found = {point.value: point for point in installed.select(name=name)}
     if len(found) > 1:
         raise PartError(f"The {kind} {name!r} is installed twice, as {' and '.join(found)}. Remove one of them.")

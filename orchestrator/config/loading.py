@@ -381,7 +381,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     if config.model.pretrained_hash:  # sites may have the same files anywhere
         del shared["model"]["pretrained"], shared["model"]["revision"], shared["model"]["adapter"]
     elif config.model.architecture:  # it has the config's content
-        shared["model"] |= {"config": "", "revision": ""}
+        del shared["model"]["config"], shared["model"]["revision"]
     if config.data.fingerprint:  # it says all that matters, so sites may have their corpus and tokenizer anywhere
         shared["data"] = {"fingerprint": config.data.fingerprint}
     else:

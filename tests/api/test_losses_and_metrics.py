@@ -13,6 +13,8 @@ import tessera
 import tessera.nn
 from orchestrator.config.loading import load
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.planning.trial.arms import check_can_try
+from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation.resolve import resolve_config
 from sharding.model.stage import whole_model
 from tessera import ConfigError, registry
@@ -162,3 +164,14 @@ def test_what_cannot_work_is_refused_before_the_run(kind, part, sentence):
     tessera.register(kind, name, part)
     with pytest.raises(ConfigError, match=f"The {kind} '{name}' .*{sentence}"):
         simulate(None, RUN)
+
+
+def test_a_ticket_has_the_name_the_hash_and_the_options_of_a_loss():
+    config = load(None, ["train.loss=smoothed", "train.loss_options={by: 0.2}"])
+    with registry.in_this_process():
+        config = prepared(config)
+    shared = shared_settings_of(config)
+    assert (shared["train.loss"], shared["train.loss_options"]) == ("smoothed", {"by": 0.2})
+    assert [tuple(part) for part in config.custom_parts] == [("loss", "smoothed", shared["train.loss_hash"])]
+    with pytest.raises(ValueError, match="A trial compares cross-entropies"):
+        check_can_try(config)

@@ -340,6 +340,8 @@ def _means_the_same(model: ModelConfig, key: str, old: Any) -> bool:
 def _check_architecture(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:
     """The two implementations have other names for their parameters, and so may two versions of transformers."""
     old = parse_architecture(text) if (text := before.get("architecture")) else None
+    if old and model.train_routers:  # a change of that setting has its own message
+        old = old.with_trained_routers
     new = model.generic
     if (old and (old.model_type, old.kinds, old.layers)) != (new and (new.model_type, new.kinds, new.layers)):
         what = (

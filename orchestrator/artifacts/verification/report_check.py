@@ -26,6 +26,7 @@ LOCAL = ("checkpoint", "data")
 """Sections of the config that a site may write in another way than the run has agreed on."""
 UNSIGNED_SETTINGS = (
     "model.pretrained",
+    "model.config",
     "model.revision",
     "model.adapter",
     *MEASURED_SETTINGS,

@@ -75,6 +75,10 @@ def check_can_try(config: RunConfig) -> None:
         raise ConfigError("A trial is for pre-training a new model. Try a fine-tuning with `tessera reference`.")
     if config.model.block:
         raise ConfigError(f"A trial cannot scale model.block={config.model.block} down. Try the built-in block.")
+    if config.model.generic:
+        raise ConfigError("A trial cannot scale model.config down. Try your method with a preset of the same size.")
+    if config.train.loss:
+        raise ConfigError(f"A trial compares cross-entropies. Leave train.loss={config.train.loss} out.")
     if config.codec.overrides:
         raise ConfigError(
             "A trial has other boundaries than the run, so try one codec at a time: 'codec.overrides=[]'."

@@ -15,6 +15,7 @@ from actors.steps.open_run.trust.reports import bounded_losses, bounded_reports,
 from actors.steps.open_run.trust.validations import Validations, announced_losses
 from actors.steps.rounds.commit_proposal import commit_record
 from actors.steps.shared.faults import Fault
+from sharding.plan.named_sums import NamedSums, WeightedSum
 from tests.actors.steps.support.builders import context_of, decision_of, prepared_of, report_of, voters
 
 ORDER = StartAveraging(6, 0, 2, 3, {0: tuple("abcd"), 1: ("e",)}, {})
@@ -88,6 +89,14 @@ def test_an_impossible_time_does_not_make_a_member_the_busiest():
 def test_contributors_give_the_attention_logit_of_their_stage_by_their_median(claims, expected):
     changes = {peer: {"attention_logit": logit} for peer, logit in claims.items()}
     assert record_of(open_run(), **changes).max_attention_logit == expected
+
+
+def test_one_contributor_neither_moves_a_metric_nor_adds_one():
+    def sums(**means):
+        return {"named_sums": NamedSums(values={name: WeightedSum(mean, 1) for name, mean in means.items()})}
+
+    honest = dict.fromkeys("acd", sums(size=2.0))
+    assert record_of(open_run(), **honest, b=sums(size=1e9, advertisement=1.0)).metrics == (("size", 2.0),)
 
 
 @pytest.mark.parametrize(("claim", "believed"), [(1e3, (5e6, 0.0)), (2e5, (2e5, 2e5))])
