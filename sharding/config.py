@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 from annotated_types import Interval, Unit
 
 from sharding.architecture import Architecture, LayerCosts, parse_architecture
+from sharding.block_layers import BlockLayers, parse_block_layers
 from sharding.codec_ends import CodecEnds, parse_codec_ends
 from sharding.length_switch import LengthSwitch, length_switch
 from sharding.overrides import apply_overrides
@@ -100,8 +101,8 @@ class ModelSettings:
     """What computes a pretrained model. `auto` prefers the built-in decoder, and `transformers` always uses that
     library's modules."""
     mask_documents: bool = False
-    """A token of plain text attends only to its own document. It needs the built-in decoder and `next-token`. For
-    conversations, see `data.packing`."""
+    """A token of plain text attends only to its own document. It needs `next-token`. For conversations, see
+    `data.packing`."""
     separator_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """The token id at which `mask_documents` divides a text, and generation ends. -1: the token in which the documents
     end."""
@@ -170,13 +171,20 @@ class CustomLayerFacts:
     block_hash: str = ""
     """The hash of the custom block's source. No machine runs another."""
     block_sizes: list[Annotated[int, Interval(ge=1, le=10**12)]] = field(default_factory=list, hash=False)
-    """The number of values in each of the block's parameters."""
+    """The number of values in each of the block's parameters, for each different set of them that layers have."""
     block_flops: Annotated[int, Interval(ge=0, le=10**15)] = 0
-    """The FLOPs of the block's forward pass, for one token."""
+    """The FLOPs of the block's forward pass, for one token, as the mean of the layers."""
     block_activations: Annotated[int, Interval(ge=0, le=10**12)] = 0
     """The bytes that the block keeps of a token for the backward pass, in fp32."""
+    block_layers: str = field(default="", repr=False)
+    """The description of the custom block in each layer; see `sharding.block_layers`."""
     codec_ends: str = ""
     """The sender and the receiver of a custom codec, which are layers of the model, as JSON."""
+
+    @property
+    def custom(self) -> BlockLayers | None:
+        """What `block_layers` describes, once a custom block is measured. Raises ValueError if it is damaged."""
+        return parse_block_layers(str(self.block_layers)) if self.block_layers else None
 
     @property
     def ends(self) -> CodecEnds | None:
@@ -190,7 +198,7 @@ class ModelConfig(CustomLayerFacts, PretrainedFacts, ModelSettings):
 
     @property
     def has_custom_layers(self) -> bool:
-        """Whether only a user's code computes the model, which can then be neither exported nor served."""
+        """Whether a user's code computes some of the model."""
         return bool(self.block or self.codec_ends)
 
     @property
@@ -226,7 +234,14 @@ class ModelConfig(CustomLayerFacts, PretrainedFacts, ModelSettings):
     @property
     def can_pack(self) -> bool:
         """Whether the layers can keep several texts in one row apart."""
-        return self.generic.can_pack if self.generic else not self.block
+        if self.custom is not None:
+            return self.custom.takes_any_length
+        return self.generic.can_pack if self.generic else True
+
+    @property
+    def can_be_served(self) -> bool:
+        """Whether stages can generate with it. A custom codec's layers cannot, nor a block of one length."""
+        return not self.codec_ends and (self.custom is None or self.custom.takes_any_length)
 
     @property
     def is_pretrained(self) -> bool:

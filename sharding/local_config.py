@@ -70,7 +70,7 @@ class LocalConfig:
     """Tensor parallel ranks also split norms and the residual stream by tokens, which takes less memory."""
     zero_stage: ZeroStage = 1
     """DeepSpeed's ZeRO stage. Data parallel ranks split nothing (0), the optimizer state (1), also gradients (2), or
-    also the built-in decoder's parameters (3). With bf16, it is at least 2."""
+    also parameters (3). With bf16, it is at least 2."""
     device: DeviceKind = "auto"
     """Where shards compute. `auto`: on a GPU where Ray has one. `cuda` means NVIDIA's and AMD's GPUs. Apple's is used
     only with `mps`."""

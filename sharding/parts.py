@@ -23,6 +23,8 @@ from importlib.metadata import EntryPoints, entry_points
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from sharding.block_source import SourceError, block_source
+
 REGISTERED = "TESSERA_REGISTERED_PARTS"
 """Variable with the private folder in which a program has left its parts for the processes that it starts."""
 BUILT_IN = {
@@ -46,6 +48,16 @@ class Part:
     source_hash: str
     load: Callable[[], Any]
     """Imports it, and returns the class or function."""
+    written_source: str = ""
+    source_problem: str = ""
+    """What `block_source` has returned or raised in the program that has registered a block. Only that program knows
+    all names of its script, and the cells of its notebook."""
+
+    def source(self) -> str:
+        """Return a block as the module that an export has. Raises SourceError."""
+        if self.source_problem:
+            raise SourceError(self.source_problem)
+        return self.written_source or block_source(self.load())
 
 
 class UsedPart(NamedTuple):
@@ -174,4 +186,5 @@ def _registered(kind: str, name: str) -> Part | None:
     sys.path += [place for place in listed["path"] if place not in sys.path]  # last: they must not hide our packages
     found_hash = entry["hash"] or source_hash(entry["module"], entry["attribute"])
     origin = f"{entry['module']}:{entry['attribute']}"
-    return Part(origin, found_hash, lambda: pickle.loads((folder / entry["file"]).read_bytes()))
+    source = entry.get("source", ""), entry.get("source_problem", "")
+    return Part(origin, found_hash, lambda: pickle.loads((folder / entry["file"]).read_bytes()), *source)

@@ -97,7 +97,7 @@ class TrainSettings:
     """`next-token`: the weight of the z-loss against drifting logits; 0.0001 is usual. Reported losses do not include
     it."""
     attention_logit_every: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("steps")] = 0
-    """Steps between measurements of `max_attention_logit`. It needs the built-in decoder. 0: never."""
+    """Steps between measurements of `max_attention_logit`. transformers' modules have none. 0: never."""
     similar_questions: bool = False
     """`teach`: also keep the model close to its base on similar questions about other subjects. It is on by default,
     with `data.ordinary`. Turn it off to teach a style or a task."""

@@ -5,7 +5,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection
 
+from orchestrator.config.block_checks import check_block
 from orchestrator.config.custom_codec import may_continue, with_custom_codec
+from orchestrator.config.local_checks import check_local
 from orchestrator.config.optimizer_checks import check_optimizers
 from orchestrator.config.paths import OF_A_RUN, check_places, with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -51,9 +53,12 @@ def with_block(config: RunConfig) -> RunConfig:
     """Return the config with the hash and the costs of its custom block, if it has one. Raises ValueError."""
     if not config.model.block:
         return config
-    from tessera.block_costs import measured  # it imports torch
+    from sharding.custom_block.measure import measured  # it imports torch
 
-    return dataclasses.replace(config, model=measured(config.model, config.train.seq_len))
+    config = dataclasses.replace(config, model=measured(config.model, config.train.seq_len))
+    check_local(config)
+    check_block(config)
+    return config
 
 
 def with_optimizers(config: RunConfig) -> RunConfig:

@@ -24,7 +24,7 @@ Kind = Literal["block", "loss", "source", "callback", "codec", "optimizer", "out
 T = TypeVar("T", bound=Callable[..., Any])
 
 VARIABLE = "TESSERA_REGISTERED_PARTS"
-"""The environment variable of `sharding.parts`, which this process does not import."""
+"""The environment variable of `sharding.parts`, which this module does not import."""
 BUILT_IN = {
     "codec": ("dense", "quantized", "transform"),
     "optimizer": ("adamw", "sgd", "muon"),
@@ -46,7 +46,8 @@ def register[T: Callable[..., Any]](kind: Kind, name: str, part: T | None = None
     """Give a class or a function a name for configs, in place of any earlier one. It is also a decorator.
 
     - `block`, for `model.block=NAME`: `part(model, **model.block_options)` returns a torch module that maps the
-      residual stream [batch, tokens, hidden size] to the same shape. See `tessera.nn`.
+      residual stream [batch, tokens, hidden size] to the same shape. A part with the argument `layer_index` also
+      gets its layer's number. See `tessera.nn`.
     - `loss`, for `train.loss=NAME`: `part(logits, labels, **train.loss_options)` gets [tokens, vocabulary] and
       [tokens], and returns each token's loss, or their mean.
     - `source`, for `data.source=part:NAME`: `part()` yields texts, conversations, or sequences of token ids. Or
@@ -142,7 +143,17 @@ def _written(kind: str, name: str, part: Callable[..., Any], path: Path) -> dict
         entry["hash"] = _own_hash(kind, part)
     except Exception as error:  # whatever the objects that it refers to raise
         entry["problem"] = f"The {kind} {name!r} cannot be sent to another process: {error}. Create that inside of it."
-    return entry
+    return entry | _source(part) if kind == "block" else entry
+
+
+def _source(block: Callable[..., Any]) -> dict[str, str]:
+    """Return the source for an export. A pickled copy of the block no longer shows it."""
+    from sharding.block_source import SourceError, block_source
+
+    try:
+        return {"source": block_source(block)}
+    except SourceError as error:
+        return {"source_problem": str(error)}
 
 
 def _pickler(kind: str) -> Any:

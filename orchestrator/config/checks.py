@@ -21,6 +21,7 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import KEY_NAME, MAX_TRUSTEES
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.user_folders import checked_name
+from orchestrator.config.block_checks import check_block
 from orchestrator.config.custom_codec import check_codec
 from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.local_checks import check_local, variants
@@ -95,6 +96,7 @@ def check(config: RunConfig) -> None:
         raise ConfigError(f"averaging.bits={config.averaging.bits} must be 32, 16, 8, 4 or 2.")
     _check_trustees(config.checkpoint)
     check_local(config)
+    check_block(config)
     check_optimizers(config)
     _check_pairs(config)
     _check_recipe(config)
@@ -140,11 +142,11 @@ def _check_recipe(config: RunConfig) -> None:
     if config.train.loss_options and not config.train.loss:
         raise ConfigError("train.loss_options is for a custom loss: name one with train.loss, or leave it out.")
     _check_routers(model)
-    other = f"the block {model.block!r}" if model.block else "transformers' modules"
-    measures = config.train.attention_logit_every
-    for key, is_set in (("model.mask_documents", model.mask_documents), ("train.attention_logit_every", measures)):
-        if is_set and (model.block or (model.generic and key != "model.mask_documents")):
-            raise ConfigError(f"{key} needs the built-in decoder, and this model has {other}. Leave it out.")
+    if config.train.attention_logit_every and model.generic:
+        raise ConfigError(
+            "train.attention_logit_every needs the built-in decoder, and this model has transformers' modules. "
+            "Leave it out."
+        )
 
 
 def _check_routers(model: ModelConfig) -> None:

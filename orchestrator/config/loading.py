@@ -365,7 +365,7 @@ SHARED_CHECKPOINT_SETTINGS = (
     "earlier_owners",
     "is_restart",
 )
-MEASURED_SETTINGS = ("model.block_flops", "model.block_activations", "model.layer_costs")
+MEASURED_SETTINGS = ("model.block_flops", "model.block_activations", "model.block_layers", "model.layer_costs")
 """They depend on the version of torch, so each site has its own and nobody signs them."""
 
 

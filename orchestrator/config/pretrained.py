@@ -113,6 +113,10 @@ def _model_settings(config: RunConfig) -> Given:
         if saved := resumed_model(config):
             return saved
         raise ConfigError(f"model.pretrained: {error}") from None
+    if model.block and "block" not in found:
+        raise ConfigError(
+            f"The model {model.pretrained} has no weights for the block {model.block!r}: name an export of that block."
+        )
     return {f"model.{name}": value for name, value in found.items()}
 
 

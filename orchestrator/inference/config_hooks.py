@@ -25,9 +25,6 @@ class ServingSettings(ConfigExtension):
     def check(self, config: RunConfig) -> None:
         """Refuse a model that the stages cannot generate with, and settings that only a training run has a use for."""
         serve = config.serve
-        model = config.model
-        if serve.answers and model.block:
-            raise ConfigError(f"The block {model.block!r} has no key-value cache, so this model cannot be served.")
         if not serve.only:
             return
         if config.checkpoint.url:

@@ -6,7 +6,7 @@ model: {
   pretrained_hash: "", lora_rank: 0, lora_alpha: 8.0, lora_targets: [q_proj, v_proj], family: llama, head_dim: 0,
   rope_scaling: none, rope_factor: 1.0, rope_original_positions: 8192, rope_low_freq_factor: 1.0,
   rope_high_freq_factor: 4.0, max_positions: 0, sliding_window: 0, tie_embeddings: false, pad_token_id: -1, block: "",
-  block_options: {}, block_hash: "", block_sizes: [], block_flops: 0, block_activations: 0, frozen: model,
+  block_layers: "", block_options: {}, block_hash: "", block_sizes: [], block_flops: 0, block_activations: 0, frozen: model,
   published_4bit: "", lora_dropout: 0.0, trained_tokens: [], added_tokens: 0, adapter: "", adapter_hash: "",
   implementation: auto, architecture: "", layer_costs: [], transformers_version: "", published_format: "",
   published_bytes: 0.0, mask_documents: false, separator_id: -1, subspace: 0, codec_ends: "", config: "",

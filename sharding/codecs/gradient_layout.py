@@ -42,7 +42,7 @@ class GradientLayout:
 
 def gradient_layout(model: ModelConfig, stage: StageSpec, codec: CodecConfig = DENSE) -> GradientLayout:
     """Return the layout of a stage's vector."""
-    tensors = _described_tensors(model, stage) if model.generic else _own_tensors(model, stage)
+    tensors = _described_tensors(model, stage) if model.generic or model.custom else _own_tensors(model, stage)
     if model.lora_rank and model.trained_tokens:
         rows = (len(model.trained_tokens), table_width(model))
         tensors = [rows] * stage.embedding + tensors + [rows] * stage.head

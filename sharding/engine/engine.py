@@ -96,7 +96,7 @@ from sharding.train_config import ScheduleName, TrainConfig
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
-from sharding.zero.kept_weights import gather_groups, keep_gathered
+from sharding.zero.kept_weights import drop_leaf_hooks, gather_groups, keep_gathered
 from sharding.zero.offloaded_start import partition_on_host
 from sharding.zero.spare_buffers import free_spare_buffers
 
@@ -236,6 +236,7 @@ class StageEngine:
             )
         if local.zero_stage == 3:
             gather_groups(deepspeed, stage)
+            drop_leaf_hooks(self._optimizer)
         disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
         free_spare_buffers(self._optimizer, ranks.data_rank, offloads=local.offload != "none")
         spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, allowed_cores() // local.world_size)

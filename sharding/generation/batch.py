@@ -135,6 +135,9 @@ def cache_bytes_per_token(model: ModelConfig, stage: StageSpec, local: LocalConf
     size = 2 if local.compute_type(model.dtype, has_bf16=False) == "bf16" else 4
     if measured := model.measured(stage.layers):
         return max(1, sum(one.cache for one in measured) * size // 4)
+    if custom := model.custom:  # each rank keeps all inputs of a block that is not tokenwise
+        copies = max(heads // model.num_kv_heads, local.tensor_parallel)
+        return max(1, copies * size * sum(custom.kind(layer).cached for layer in stage.layers))
     return 2 * len(stage.layers) * heads * model.head_size * size
 
 

@@ -16,6 +16,7 @@ from sharding.codecs.shared_memory import on_device
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.generation.batch import Batch, Computed, NewSequence, input_width
+from sharding.generation.block_layers import CustomBlockLayers
 from sharding.generation.generic_layers import BatchedModuleLayers, ModuleLayers
 from sharding.generation.last_stage import LastStage
 from sharding.generation.layers import CachedLayers, Span
@@ -81,7 +82,9 @@ class StageDecoder:
         self._width = input_width(model, stage, kept)
         self._dtype = getattr(torch, DTYPES[compute_type].torch_name)
         self._layers: CachedLayers
-        if model.generic is None:
+        if model.block:
+            self._layers = CustomBlockLayers(model, group, kept)
+        elif model.generic is None:
             self._layers = OwnLayers(model, stage, self._dtype, group, device, kept)
         else:
             self._layers = BatchedModuleLayers(stage.layers) if model.generic.shares_passes else ModuleLayers()

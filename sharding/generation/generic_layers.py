@@ -23,6 +23,7 @@ from sharding.model.generic_stage import GenericStage
 from sharding.model.interface import PassContext
 from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.loading import Values, freeze, load_slice
+from sharding.model.own_block import block_with_buffers, with_values
 from sharding.model.stage import empty_stage
 from sharding.parallel.frozen import FrozenMatrix
 from sharding.parallel.group import TensorParallelGroup
@@ -63,11 +64,17 @@ class ModuleWeights:
                 self.tensors[name] = frozen.tensors[name]
             owner, _, attribute = name.rpartition(".")
             setattr(self.module.get_submodule(owner), attribute, nn.Parameter(self.tensors[name], requires_grad=False))
+        for layer in stage.layers if model.block else ():
+            prefix = f"layers.{layer}."
+            own = {name.removeprefix(prefix): one for name, one in self.tensors.items() if name.startswith(prefix)}
+            self.module.layers[str(layer)] = with_values(block_with_buffers(model, layer, group), own)
+            for name, parameter in self.module.layers[str(layer)].named_parameters(prefix[:-1]):
+                self.tensors[name] = parameter.detach()  # cuDNN's recurrent layers move theirs
         self._base: ModuleWeights | None = None
 
     def load(self, name: str, whole: Tensor) -> None:
-        """Take the values of a parameter."""
-        copy_values(self.tensors[name], whole)
+        """Take this rank's slice of a whole parameter."""
+        copy_values(self.tensors[name], self.slices[name].of(whole))
 
     def load_frozen(self, value: Values) -> None:
         """Load the parameters that training does not change."""
@@ -88,7 +95,7 @@ StageWeights = DecoderWeights | ModuleWeights
 
 def weights_class(model: ModelConfig) -> Callable[..., StageWeights]:
     """Return what holds the weights of a model's stage for generation."""
-    return ModuleWeights if model.generic else DecoderWeights
+    return ModuleWeights if model.generic or model.block else DecoderWeights
 
 
 class ModuleLayers:

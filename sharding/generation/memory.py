@@ -17,6 +17,7 @@ from sharding.plan.memory import (
 )
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import largest_matrix
+from sharding.plan.tensor_split import held_share
 from sharding.sections import Sections
 
 REMAINDER = 2.125
@@ -41,7 +42,7 @@ def serving_memory(
     model = run.model
     local = run.local
     is_bf16 = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16"
-    share = max(local.tensor_weights) / sum(local.tensor_weights)
+    share = held_share(model, local.tensor_weights)
     trained = trained_parameters(model, stage)
     size = 2 if is_bf16 else FP32
     caches = round(cache_bytes * share)

@@ -72,7 +72,7 @@ class OwnLayers:
         angles = self._angles(spans)
         x_RW = self._embed(weights, ids_R) if x_RW is None else x_RW
         for run in self._runs:
-            x_RD = self._layers(self._filled(x_RW, spans), weights, run, plan, angles)
+            x_RD = self._layers(filled(x_RW, spans, self._model.hidden_size), weights, run, plan, angles)
             kept = self._kept.get(self._stage.layers[run[-1]])
             x_RW = x_RD if kept is None else x_RD[:, :kept]
         return x_RW
@@ -80,12 +80,7 @@ class OwnLayers:
     def logits(self, weights: DecoderWeights, x_RD: Tensor) -> Tensor:
         """See `CachedLayers`."""
         assert weights.norm is not None
-        logits_RV = weights.logits(self._norm(x_RD, weights.norm)).float()
-        if self._group.size == 1:
-            return logits_RV
-        held = self._group.share(self._model.vocab_size)
-        size = self._model.vocab_size
-        return self._summed(functional.pad(logits_RV, (held.start, size - held.stop)))
+        return all_logits(weights.logits(self._norm(x_RD, weights.norm)), self._model.vocab_size, self._group)
 
     def copy(self, source: int, slot: int, tokens: int) -> None:
         """See `CachedLayers`."""
@@ -111,16 +106,6 @@ class OwnLayers:
         is_held_R = (ids_R >= held.start) & (ids_R < held.stop)
         x_RD = weights.lookup((ids_R - held.start).where(is_held_R, 0))
         return self._summed(x_RD.where(is_held_R[:, None], 0.0))
-
-    def _filled(self, x_RW: Tensor, spans: Sequence[Span]) -> Tensor:
-        """Do what `transform` does, except for its rounding, which depends on later tokens. So does an export."""
-        if not (channels := self._model.hidden_size - x_RW.shape[1]):
-            return x_RW
-        fillings = []
-        for span in spans:
-            recent = span.ids[max(0, span.first - len(WEIGHTS)) + 1 :]  # the first is not used, as in training
-            fillings.append(filling(on_device(np.array([recent], np.int64), self._device), channels)[0, -span.tokens :])
-        return torch.cat((x_RW, torch.cat(fillings).to(x_RW.dtype)), 1)
 
     def _layers(
         self, x_RD: Tensor, weights: DecoderWeights, run: range, plan: AttentionPlan, angles: tuple[Tensor, Tensor]
@@ -163,3 +148,24 @@ class OwnLayers:
         if self._group.size > 1:
             dist.all_reduce(x, group=self._group.processes)
         return x
+
+
+def all_logits(own_RV: Tensor, vocab_size: int, group: TensorParallelGroup) -> Tensor:
+    """Return the fp32 logits of all token ids, from those of this rank's. A collective call."""
+    if group.size == 1:
+        return own_RV.float()
+    held = group.share(vocab_size)
+    logits_RV = functional.pad(own_RV.float(), (held.start, vocab_size - held.stop))
+    dist.all_reduce(logits_RV, group=group.processes)
+    return logits_RV
+
+
+def filled(x_RW: Tensor, spans: Sequence[Span], hidden_size: int) -> Tensor:
+    """Do what `transform` does, except for its rounding, which depends on later tokens. So does an export."""
+    if not (channels := hidden_size - x_RW.shape[1]):
+        return x_RW
+    fillings = []
+    for span in spans:
+        recent = span.ids[max(0, span.first - len(WEIGHTS)) + 1 :]  # the first is not used, as in training
+        fillings.append(filling(on_device(np.array([recent], np.int64), x_RW.device.type), channels)[0, -span.tokens :])
+    return torch.cat((x_RW, torch.cat(fillings).to(x_RW.dtype)), 1)

@@ -8,7 +8,7 @@ Legend: B batch, T tokens, D hidden size, N query heads, K key/value heads, H he
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
@@ -56,15 +56,30 @@ class HeadNorm(SlicedWeight, RMSNorm):
 class Attention(nn.Module):
     """Causal attention in which N query heads share K key/value heads (Ainslie et al., arXiv 2305.13245)."""
 
+    context: PassContext | None = None
+    """In a custom block, which passes on nothing but activations: the context of the current pass."""
+    caches: Sequence[tuple[slice, LayerCache]] = ()
+    """In a custom block that generates: the tokens and the cache of each sequence in the current pass."""
+
     def __init__(self, model: ModelConfig, group: TensorParallelGroup = ALONE) -> None:
         super().__init__()
+        self.built_from = model
+        self.most_ranks = model.num_heads
+        self.head_size = model.head_size
+        self.theta = model.rope_theta
+        self._scaling = Scaling.of(model)
+        self.split_over(group)
+        self.q_norm, self.k_norm = (
+            HeadNorm(self.head_size, model.norm_eps) if model.family == "qwen3" else None for _ in range(2)
+        )
+
+    def split_over(self, group: TensorParallelGroup) -> None:
+        """Make new projections, without values, for this rank's heads."""
+        model = self.built_from
         heads = group.share(model.num_heads)
         kv_heads = kv_heads_of(heads, model)
         self.num_heads = len(heads)
         self.num_kv_heads = len(kv_heads)
-        self.head_size = model.head_size
-        self.theta = model.rope_theta
-        self._scaling = Scaling.of(model)
         self._group = group
         kv_head_of = [head * model.num_kv_heads // model.num_heads - kv_heads.start for head in heads]
         is_even = len({kv_head_of.count(kv_head) for kv_head in kv_head_of}) == 1
@@ -75,9 +90,6 @@ class Attention(nn.Module):
         self.v = self._projection(model, model.num_kv_heads, kv_heads)
         inputs = range(heads.start * self.head_size, heads.stop * self.head_size)
         self.out = RowParallelLinear(model.num_heads * self.head_size, model.hidden_size, inputs, group)
-        self.q_norm, self.k_norm = (
-            HeadNorm(self.head_size, model.norm_eps) if model.family == "qwen3" else None for _ in range(2)
-        )
 
     def _projection(self, model: ModelConfig, all_heads: int, heads: range) -> ColumnParallelLinear:
         outputs = range(heads.start * self.head_size, heads.stop * self.head_size)
@@ -90,6 +102,12 @@ class Attention(nn.Module):
 
         The tokens follow those in `cache`, and are added to it. In a packed row, each text sees only itself.
         """
+        if self.caches:
+            return torch.cat([self.attend(x_BTD[:, tokens], own, NO_CONTEXT) for tokens, own in self.caches], 1)
+        return self.attend(x_BTD, cache, self.context or context)
+
+    def attend(self, x_BTD: Tensor, cache: LayerCache | None, context: PassContext) -> Tensor:
+        """Do what `forward` says, with exactly this cache and context."""
         x_BTD = enter_layer(x_BTD, self._group)
         batch, tokens, _ = x_BTD.shape
         first = 0 if cache is None else cache.tokens
@@ -170,6 +188,13 @@ class FeedForward(nn.Module):
 
     def __init__(self, model: ModelConfig, group: TensorParallelGroup = ALONE) -> None:
         super().__init__()
+        self.built_from = model
+        self.most_ranks = model.intermediate_size
+        self.split_over(group)
+
+    def split_over(self, group: TensorParallelGroup) -> None:
+        """Make new matrices, without values, for this rank's columns."""
+        model = self.built_from
         columns = group.share(model.intermediate_size)
         self.gate = ColumnParallelLinear(model.hidden_size, model.intermediate_size, columns)
         self.up = ColumnParallelLinear(model.hidden_size, model.intermediate_size, columns)

@@ -43,7 +43,7 @@ class InitialValues:
 
     def __call__(self, name: str, shape: Sequence[int]) -> Tensor:
         """Return a whole parameter. It is fp32, but rounded to the model's type."""
-        if self._model.block and name.startswith("layers."):
+        if self._model.block and name.startswith("layers.") and not (self._pretrained or self._model.lora_rank):
             return self._of_own_block(name, shape)
         if name.startswith("boundaries."):
             return self._of_codec_end(name, shape)
@@ -91,7 +91,7 @@ class InitialValues:
         """Return what the block's constructor gives a parameter with its layer's seed, or else the usual value."""
         _, layer, inner = name.split(".", 2)
         if self._own[0] != layer:
-            block = seeded_block(self._model, _named_seed(self._seed, f"layers.{layer}"))
+            block = seeded_block(self._model, int(layer), _named_seed(self._seed, f"layers.{layer}"))
             self._own = layer, dict(block.named_parameters())
         return self._completed(self._own[1][inner], name, shape)
 

@@ -35,6 +35,13 @@ class LayerCache:
         self.tokens = 0
         self.window = window
         self._both: Tensor | None = None
+        self._parts: dict[int, LayerCache] = {}
+
+    def part(self, number: int) -> LayerCache:
+        """Return the cache of one of a custom block's attention layers. It forgets what lies beyond `tokens`."""
+        part = self._parts.setdefault(number, LayerCache(self.window))
+        part.tokens = self.tokens
+        return part
 
     def extend(self, k_BKTH: Tensor, v_BKTH: Tensor) -> tuple[Tensor, Tensor]:
         """Add the rotated keys and the values of new tokens; return those of all tokens, [B, K, S, H]."""

@@ -14,7 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from sharding.config import ModelConfig
-from sharding.model.own_block import seeded, with_zero_gradients, without_recording
+from sharding.model.block_runner import with_zero_gradients
+from sharding.model.own_block import seeded, without_recording
 from sharding.parts import PartError, load_part
 from sharding.plan.partition import StageSpec
 

@@ -88,6 +88,8 @@ class PassSums:
         self.sum_over_ranks = sum_over_ranks
         self._tokens_of_loss = 0
         """While a custom loss is computed, the number of tokens that it has got."""
+        self._part = 1.0
+        """While a block computes one document alone, its share of these rows' tokens."""
         self._clear()
 
     def _clear(self) -> None:
@@ -112,6 +114,15 @@ class PassSums:
         finally:
             self._tokens_of_loss = 0
 
+    @contextmanager
+    def inside_document(self, part: float) -> Iterator[None]:
+        """Weigh losses and values by this share of the tokens, while a block is called for each document."""
+        self._part = part
+        try:
+            yield
+        finally:
+            self._part = 1.0
+
     def real_tokens(self) -> npt.NDArray[np.bool_] | None:
         """Return which of the N tokens are no padding, which follows a row's last counted label; None if all are."""
         if self._labels_BT is None or (self._labels_BT[:, -1] >= 0).all():
@@ -123,7 +134,7 @@ class PassSums:
         if self._tokens_of_loss:
             raise ValueError(f"A custom loss cannot add the loss {name!r}: add it to the result, and `report` it.")
         self._check_room(name, self._losses)
-        loss = loss.float().reshape(())
+        loss = loss.float().reshape(()) * self._part
         self._losses.setdefault(name, []).append(loss.detach())
         if loss.requires_grad:
             self._unattached.append(loss)
@@ -133,7 +144,7 @@ class PassSums:
         self._check_room(name, self._values)
         # A copy, since the value may be a view of a parameter that is changed or released before it is read.
         scalar = value.detach().to(torch.float32, copy=True).reshape(())
-        self._values.setdefault(name, []).append((scalar, self._tokens_of_loss or self.share))
+        self._values.setdefault(name, []).append((scalar, self._tokens_of_loss or self.share * self._part))
 
     def _check_room(self, name: str, own: dict[str, Any]) -> None:
         if name in own:

@@ -3,30 +3,100 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from typing import Any
+import dataclasses
+import inspect
+import threading
+from collections.abc import Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
 
 from sharding.config import ModelConfig
-from sharding.model.kv_cache import LayerCache
+from sharding.model.block_runner import BlockRunner
+from sharding.model.blocks import Attention, FeedForward
+from sharding.parallel.group import TensorParallelGroup
+from sharding.parallel.layers import SlicedLinear
+from sharding.parallel.slices import SlicedWeight
 from sharding.parallel.weight_gradients import RecordingLinear
 from sharding.parts import PartError, load_part
+from sharding.plan.presets import adapted_matrices
+from sharding.pretrained.names import is_adapter
+
+INDEX = "layer_index"
+"""A block that has an argument of this name gets the number of its layer."""
+_seeding = threading.RLock()
+"""torch's generator belongs to the whole process."""
 
 
-def new_block(model: ModelConfig) -> nn.Module:
-    """Call the block's class, on the current default device. Raises PartError."""
+def takes_index(model: ModelConfig) -> bool:
+    """Whether the block is told its layer, so that layers may differ. Raises PartError."""
     make = load_part("block", model.block, model.block_hash)
     try:
-        block = make(model, **model.block_options)
+        return INDEX in inspect.signature(make).parameters and INDEX not in model.block_options
+    except TypeError, ValueError:  # it is built in, and has no signature
+        return False
+
+
+def new_block(model: ModelConfig, layer: int) -> nn.Module:
+    """Call the block's class, on the current default device. It is whole, and has no adapters. Raises PartError."""
+    make = load_part("block", model.block, model.block_hash)
+    index = {INDEX: layer} if takes_index(model) else {}
+    try:
+        block = make(dataclasses.replace(model, lora_rank=0), **model.block_options, **index)
     except Exception as error:
         raise PartError(f"The block {model.block!r} cannot be built: {type(error).__name__}: {error}") from error
     if not isinstance(block, nn.Module):
         raise PartError(f"The block {model.block!r} must be a torch.nn.Module, but is a {type(block).__name__}.")
-    if model.block_sizes and model.block_sizes != [one.numel() for one in block.parameters()]:
+    if model.custom:
+        fits = model.custom.kind(layer).shapes == parameter_shapes_of(block)
+    else:
+        fits = model.block_sizes in ([], [one.numel() for one in block.parameters()])
+    if not fits:
         raise PartError(f"The block {model.block!r} has other parameters here than in its run.")
     return without_recording(block)
+
+
+def parameter_shapes_of(block: nn.Module) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each parameter, by name."""
+    return {name: tuple(parameter.shape) for name, parameter in block.named_parameters()}
+
+
+def for_stage(block: nn.Module, model: ModelConfig, layer: int, group: TensorParallelGroup) -> nn.Module:
+    """Make a new block one rank's, which is called as the built-in block is. It gets LoRA's adapters, too."""
+    kind = model.custom.kind(layer) if model.custom else None
+    split: set[nn.Module] = set()
+    for name in kind.plain if kind and group.size > 1 else ():
+        plain = block.get_submodule(name)
+        assert isinstance(plain, Attention | FeedForward)
+        if plain.most_ranks >= group.size:
+            plain.split_over(group)
+            split.update(plain.modules())
+    for name in kind.matrices(adapted_matrices(model)) if kind else ():
+        linear = block.get_submodule(name)
+        assert isinstance(linear, SlicedLinear)
+        linear.add_adapter(model.lora_rank, model.lora_alpha)
+        if linear in split:
+            split.update(linear.children())
+    for module in block.modules():
+        if isinstance(module, SlicedWeight) and module not in split:
+            module.mark_replicated()
+    for name, parameter in block.named_parameters():
+        parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
+    BlockRunner(block, is_tokenwise=kind is not None and kind.is_tokenwise)
+    return without_recording(block)
+
+
+def block_with_buffers(model: ModelConfig, layer: int, group: TensorParallelGroup) -> nn.Module:
+    """Build a stage's block on the CPU. No checkpoint has its buffers, so their seed is the layer's number."""
+    with seeded(layer):
+        return for_stage(new_block(model, layer), model, layer, group)
+
+
+def with_values(block: nn.Module, tensors: Mapping[str, Tensor]) -> nn.Module:
+    """Let a block generate with these tensors as its parameters. Tied ones stay tied, and its buffers follow them."""
+    for name, parameter in block.named_parameters():
+        parameter.requires_grad_(False).data = tensors[name]
+    return block.to(next(block.parameters()))
 
 
 def without_recording(module: nn.Module) -> nn.Module:
@@ -37,52 +107,20 @@ def without_recording(module: nn.Module) -> nn.Module:
     return module
 
 
-def seeded_block(model: ModelConfig, seed: int) -> nn.Module:
-    """Build the block on the CPU with this seed. What it leaves without values (`torch.empty`) is NaN."""
+def seeded_block(model: ModelConfig, layer: int, seed: int) -> nn.Module:
+    """Build a whole block on the CPU with this seed. What it leaves without values (`torch.empty`) is NaN."""
     with seeded(seed):
-        return new_block(model)
+        return new_block(model, layer)
 
 
 @contextlib.contextmanager
 def seeded(seed: int) -> Iterator[None]:
     """Build modules on the CPU with this seed meanwhile, and leave the process's generator as it was."""
-    was_deterministic = torch.are_deterministic_algorithms_enabled()
-    with torch.random.fork_rng(devices=[]), torch.device("cpu"):
+    with _seeding, torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        was_deterministic = torch.are_deterministic_algorithms_enabled()
         torch.default_generator.manual_seed(seed)
         torch._C._set_deterministic_algorithms(True)  # the public function imports torch's compiler
         try:
             yield
         finally:
             torch._C._set_deterministic_algorithms(was_deterministic)
-
-
-def own_forward(block: nn.Module, x_BTD: Tensor, cache: LayerCache | None = None) -> Tensor:
-    """Return a block's output. Each of its parameters gets a gradient, which is 0 for an expert without tokens.
-
-    The block knows no cache, so that keeps its inputs, and it computes all tokens again.
-    """
-    if cache is not None:
-        all_B1SD, _ = cache.extend(x_BTD[:, None], x_BTD[:, None])
-        y_BTD: Tensor = block(all_B1SD[:, 0].contiguous())[:, -x_BTD.shape[1] :]
-    else:
-        y_BTD = with_zero_gradients(block(x_BTD), block)
-    return y_BTD.to(x_BTD.dtype)
-
-
-def with_zero_gradients(y: Tensor, module: nn.Module) -> Tensor:
-    """Return a module's output, whose backward pass gives each of its parameters a gradient."""
-    same: Tensor = _ZeroGradients.apply(y, *module.parameters())  # type: ignore[no-untyped-call]
-    return same
-
-
-class _ZeroGradients(torch.autograd.Function):
-    """Returns its first argument, and adds zeros to the gradients of the others."""
-
-    @staticmethod
-    def forward(ctx: Any, y: Tensor, *parameters: Tensor) -> Tensor:
-        ctx.parameters = parameters
-        return y.view_as(y)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, ...]:
-        return gradients[0], *(one.new_zeros(()).expand(one.shape) for one in ctx.parameters)

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from sharding.accelerators import accelerator
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.model.block_runner import BlockRunner
 from sharding.model.blocks import Block, RMSNorm
 from sharding.model.generic_stage import GenericStage
 from sharding.model.head import Head
@@ -27,7 +28,7 @@ from sharding.model.kv_cache import KVCache
 from sharding.model.learned_ends import known_ids, stage_ends
 from sharding.model.loading import fill_stage
 from sharding.model.loss import mean_cross_entropy
-from sharding.model.own_block import new_block, own_forward, seeded_block
+from sharding.model.own_block import block_with_buffers, for_stage, new_block
 from sharding.packed_rows import ID_BITS
 from sharding.parallel.cross_entropy import parallel_cross_entropy
 from sharding.parallel.group import ALONE, TensorParallelGroup
@@ -55,9 +56,7 @@ class Stage(StageModule):
         if self.embedding is not None:
             self.embedding.train_rows(model.trained_tokens)
         self.separator = model.separator_id if model.mask_documents else None
-        self._has_own_blocks = bool(model.block)
-        blocks = {str(layer): new_block(model) if model.block else Block(model, group) for layer in spec.layers}
-        self.layers = nn.ModuleDict(blocks)
+        self.layers = nn.ModuleDict({str(layer): _block(model, layer, group) for layer in spec.layers})
         self.norm = RMSNorm(model.hidden_size, model.norm_eps) if spec.head else None
         self.head = Head(model, group) if spec.head else None
         self._first_layer = spec.first_layer
@@ -71,6 +70,12 @@ class Stage(StageModule):
         self._kernels = kernels
         if self.head is not None:
             self.head.kernels = kernels
+
+    def compile_blocks(self) -> None:
+        """Compile each block as a whole. Of a custom block, that is its own code."""
+        for block in self.layers.values():
+            runner = vars(block).get("forward")
+            (runner if isinstance(runner, BlockRunner) else block).compile()
 
     def context_of(self, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
         """Return the context of a microbatch with these labels, with its ids if a codec may read them."""
@@ -105,9 +110,9 @@ class Stage(StageModule):
         if cache is None:
             context = replace(context, kernels=self._kernels)
         for number, (layer, module) in enumerate(self.layers.items(), 1):
-            block = partial(own_forward, module) if self._has_own_blocks else partial(module, context=context)
+            block = partial(module, context=context)
             if cache is not None:
-                x_BTD = block(x_BTD, cache.layers[layer])
+                x_BTD = block(x_BTD, cache=cache.layers[layer])
             else:
                 x_BTD = self.call_block(block, len(self.layers) - number, context, x_BTD)
             x_BTD = self._through_ends(int(layer), x_BTD, ids_BT)
@@ -120,6 +125,14 @@ class Stage(StageModule):
         if self._group.size == 1:
             return mean_cross_entropy(logits_BTV, labels_BT)
         return parallel_cross_entropy(logits_BTV, labels_BT, self._tokens, self._group)
+
+
+def _block(model: ModelConfig, layer: int, group: TensorParallelGroup) -> nn.Module:
+    if not model.block:
+        return Block(model, group)
+    if group.splits_tokens:
+        raise ValueError(f"The block {model.block!r} needs whole sequences: leave local.sequence_parallel out.")
+    return for_stage(new_block(model, layer), model, layer, group)
 
 
 def empty_stage(model: ModelConfig, spec: StageSpec, device: str, group: TensorParallelGroup = ALONE) -> StageModule:
@@ -155,7 +168,7 @@ def build_stage(
     if device == "meta":
         return stage
     for layer in spec.layers if model.block else ():  # for their buffers, which no checkpoint has, and tied weights
-        stage.layers[str(layer)] = seeded_block(model, layer).to("cpu" if offloaded else device, dtype)
+        stage.layers[str(layer)] = block_with_buffers(model, layer, group).to("cpu" if offloaded else device, dtype)
     if model.ends is not None:
         stage.boundaries = stage_ends(model, spec).to(device, dtype)
     fill_stage(stage, model, device, values or InitialValues(model, seed), offloaded=offloaded)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor, nn
@@ -52,6 +52,12 @@ class SlicedWeight:
             (rows, width) = self.weight_slice.sizes
             self.trained_rows = TokenRows(tokens, range(first, first + rows))
             self.token_rows = nn.Parameter(torch.zeros(len(tokens), width))
+
+    def mark_replicated(self) -> None:
+        """Say that every rank has this layer as a whole, and computes all of its gradient."""
+        self.weight_slice = replace(self.weight_slice, partial_gradient=False)
+        if self.bias_slice is not None:
+            self.bias_slice = replace(self.bias_slice, partial_gradient=False)
 
     def reset_parameters(self) -> None:
         """Leave the weight as it is: `build_stage` gives it its values.

@@ -20,6 +20,7 @@ from sharding.plan.loss_chunks import chunk_tokens
 from sharding.plan.optimizer_traits import outer_traits, table_parameters, traits
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import adapted_matrices, largest_matrix
+from sharding.plan.tensor_split import held_share
 
 FP32 = 4
 """Bytes of a value."""
@@ -171,7 +172,7 @@ def estimate_memory(
     is_bf16 = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16"
     ranks = local.data_parallel
     size, zero = (2, max(2, local.zero_stage)) if is_bf16 else (FP32, local.zero_stage)
-    share = max(local.tensor_weights) / sum(local.tensor_weights)
+    share = held_share(model, local.tensor_weights)
     offloads = local.offload != "none"
     trained = trained_parameters(model, stage)
     weights = weight_bytes(model, stage, size, on_gpu=on_gpu)

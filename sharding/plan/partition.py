@@ -94,7 +94,7 @@ def partition(model: ModelConfig, stages: int, layers_per_stage: Sequence[int] =
     if layers_per_stage:
         _check_layers(model, stages, layers_per_stage)
         return _stages(layers_per_stage)
-    if model.generic:
+    if model.generic or (model.custom and len(set(layer_parameters(model))) > 1):
         return _stages(_unlike_layers(model, stages))
     embedding = embedding_parameters(model)
     block = block_parameters(model)

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from sharding.architecture import Architecture, LayerCosts, TensorSpec
+from sharding.block_layers import TARGETS
 from sharding.config import ModelConfig, PresetName
 from sharding.dtypes import DTYPES
 
@@ -90,12 +91,12 @@ def check_model(model: ModelConfig) -> None:
             f"model.rope_low_freq_factor = {model.rope_low_freq_factor} must be below model.rope_high_freq_factor = "
             f"{model.rope_high_freq_factor}."
         )
-    if model.block and (model.is_pretrained or model.lora_rank):
-        raise ValueError(f"model.block = {model.block} starts from random values, without model.pretrained and LoRA.")
-    if not model.block and (model.block_options or model.block_hash or model.block_sizes):
+    if model.custom and len(model.custom.layers) != model.num_layers:
+        raise ValueError("model.block_layers does not describe this model. Leave it out.")
+    if not model.block and (model.block_options or model.block_hash or model.block_sizes or model.block_layers):
         raise ValueError("model.block_options, and what was measured of a block, need model.block.")
     known = [*block_matrices(model), ALL_LINEAR]
-    if model.lora_rank and (not model.lora_targets or not set(model.lora_targets) <= set(known)):
+    if model.lora_rank and (not model.lora_targets or not _targets(model) <= set(known)):
         raise _wrong_targets(model, known)
 
 
@@ -106,7 +107,7 @@ def _check_generic(model: ModelConfig, architecture: Architecture) -> None:
     if model.added_tokens and architecture.last[-1].alias == "head.bias":
         raise ValueError("The head of this model has a bias, so no tokens can be added to it: use its own tokenizer.")
     if model.block:
-        raise ValueError(f"model.block = {model.block} starts from random values, without model.pretrained and LoRA.")
+        raise ValueError(f"model.block = {model.block} cannot replace the layers of transformers. Leave it out.")
     if model.lora_rank and not (model.lora_targets and all(architecture.targets([one]) for one in model.lora_targets)):
         known = [*dict.fromkeys(one.rpartition(".")[2] for one in architecture.targets()), ALL_LINEAR]
         raise _wrong_targets(model, known)
@@ -136,9 +137,14 @@ def block_matrices(model: ModelConfig) -> dict[str, tuple[int, int]]:
     }
 
 
+def _targets(model: ModelConfig) -> set[str]:
+    """The adapter of a custom block's export names the matrices as `tessera.nn` does."""
+    return {TARGETS.get(name, name) if model.block else name for name in model.lora_targets}
+
+
 def adapted_matrices(model: ModelConfig) -> list[str]:
     """Return the names of those that have an adapter."""
-    wanted = set(model.lora_targets) if model.lora_rank else set()
+    wanted = _targets(model) if model.lora_rank else set()
     if model.generic:
         return model.generic.targets(wanted)
     return [name for name in block_matrices(model) if wanted & {name, ALL_LINEAR}]
@@ -156,7 +162,10 @@ def matrix_parameters(model: ModelConfig) -> int:
 
 
 def block_parameters(model: ModelConfig) -> int:
-    """Return the number of parameters of one decoder block: matrices, adapters, norms and biases."""
+    """Return the number of parameters of one decoder block: matrices, adapters, norms and biases. Of custom blocks that
+    differ, it is their mean."""
+    if model.custom:
+        return sum(layer_parameters(model)) // model.num_layers
     if model.block_sizes:
         return sum(model.block_sizes)
     vectors = {"qwen2": model.num_heads + 2 * model.num_kv_heads, "qwen3": 2}.get(model.family, 0) * model.head_size
@@ -165,6 +174,9 @@ def block_parameters(model: ModelConfig) -> int:
 
 def layer_adapters(model: ModelConfig) -> list[int]:
     """Return the number of parameters of the adapters of each layer."""
+    if custom := model.custom:
+        shapes = [kind.adapters(model.lora_rank, adapted_matrices(model)).values() for kind in custom.kinds]
+        return [sum(map(math.prod, shapes[kind])) for kind in custom.layers]
     if not model.generic:
         return [adapter_parameters(model)] * model.num_layers
     adapted = ([one for one in kind.matrices if one.is_target(model.lora_targets)] for kind in model.generic.kinds)
@@ -174,16 +186,16 @@ def layer_adapters(model: ModelConfig) -> list[int]:
 
 def layer_parameters(model: ModelConfig) -> list[int]:
     """Return the number of parameters of each layer, with its adapters. The layers of one model may differ."""
-    if not (generic := model.generic):
+    if not (described := model.generic or model.custom):
         return [block_parameters(model)] * model.num_layers
-    return [generic.kind(layer).size + adapters for layer, adapters in enumerate(layer_adapters(model))]
+    return [described.kind(layer).size + adapters for layer, adapters in enumerate(layer_adapters(model))]
 
 
 def largest_matrix(model: ModelConfig) -> int:
     """Return the number of values of the largest parameter of any layer."""
     if model.generic:
         return max(math.prod(one.shape) for kind in model.generic.kinds for one in kind.tensors)
-    return model.hidden_size * model.intermediate_size
+    return max(model.block_sizes, default=model.hidden_size * model.intermediate_size)
 
 
 def table_width(model: ModelConfig) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
@@ -29,10 +30,23 @@ def kv_heads_of(heads: range, model: ModelConfig) -> range:
     return range(heads[0] // group_size, heads[-1] // group_size + 1)
 
 
+def held_share(model: ModelConfig, weights: Sequence[float]) -> float:
+    """Return the share of a layer that the largest rank holds. Of a custom block, it holds all that is not split."""
+    share = max(weights) / sum(weights)
+    if model.custom is None:
+        return share
+    kinds = [model.custom.kind(layer) for layer in range(model.num_layers)]
+    split = sum(math.prod(shape) for kind in kinds for shape in kind.matrices().values())
+    return 1 - (1 - share) * split / sum(kind.size for kind in kinds)
+
+
 def check_tensor_parallel(model: ModelConfig, ranks: int) -> None:
     """Raise ValueError, with a sentence that says what to change, when a rank would be left without work."""
-    if model.block and ranks > 1:
-        raise ValueError(f"the block {model.block!r} cannot be split over ranks: use data_parallel, or more stages.")
+    if model.custom and ranks > 1 and not any(kind.plain for kind in model.custom.kinds):
+        raise ValueError(
+            f"the block {model.block!r} has no unchanged Attention or FeedForward of tessera.nn, which ranks could "
+            "split: use data_parallel, or more stages."
+        )
     if model.generic and ranks > 1:
         raise ValueError(
             f"the layers of transformers' {model.generic.class_name} cannot be split over ranks: use data_parallel, or "

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from sharding.block_layers import MODEL_TYPE, parse_block_layers
 from sharding.pretrained.formats import quantization_settings
 from sharding.pretrained.hub import CONFIG, PretrainedError, model_file, read_json
 
@@ -78,6 +79,8 @@ def model_settings(source: str, revision: str) -> dict[str, Any]:
 def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of `ModelConfig` for the content of a config.json. Raises ValueError with the reason."""
     family = config.get("model_type")
+    if family == MODEL_TYPE:
+        return _block_settings(config)
     if not isinstance(family, str) or family not in CLASSES:
         raise OtherArchitectureError(f"its type is {family!r:.60}, and Tessera's built-in decoder has {KNOWN}")
     config = {**DEFAULTS[family], **config}
@@ -101,6 +104,19 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
             "pad_token_id": pad % sizes["vocab_size"] if isinstance(pad, int) and pad < sizes["vocab_size"] else -1,
         }
     )
+
+
+def _block_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return them for the export of a custom block. Its files are never run: the block is looked up by its name."""
+    match config:
+        case {
+            "block_model": {"block": str(block), "block_options": dict(options), "family": str(family)},
+            "block_layers": str(layers),
+        } if block and family in CLASSES:
+            parse_block_layers(layers)
+            plain = settings_of({**config, "model_type": family, "architectures": None})
+            return plain | {"block": block, "block_options": options, "block_layers": layers}
+    raise ValueError(f"its {CONFIG} does not describe its custom block")
 
 
 def _check_is_plain(config: Mapping[str, Any], family: str) -> None:

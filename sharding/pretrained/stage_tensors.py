@@ -34,6 +34,20 @@ def parameter_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[in
     if model.generic:
         return _described_shapes(model, model.generic, stage)
     width = model.hidden_size
+    table = (model.vocab_size, width)
+    blocks = _block_shapes(model)
+    shapes: dict[str, tuple[int, ...]] = {"embedding.weight": table} if stage.embedding else {}
+    shapes |= {f"layers.{layer}.{name}": one for layer in stage.layers for name, one in blocks[layer].items()}
+    if stage.head:
+        shapes |= {"norm.weight": (width,), "head.weight": table}
+    return shapes
+
+
+def _block_shapes(model: ModelConfig) -> list[Shapes]:
+    """Return the parameters of each layer's block."""
+    if custom := model.custom:
+        kinds = [kind.shapes | kind.adapters(model.lora_rank, adapted_matrices(model)) for kind in custom.kinds]
+        return [kinds[kind] for kind in custom.layers]
     matrices = block_matrices(model)
     block: dict[str, tuple[int, ...]] = {}
     for ours, theirs in IN_BLOCK.items():
@@ -46,15 +60,10 @@ def parameter_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[in
                 block[f"{ours}.lora_A.weight"] = (model.lora_rank, inputs)
                 block[f"{ours}.lora_B.weight"] = (outputs, model.lora_rank)
         elif kind.endswith("layernorm"):
-            block[f"{ours}.weight"] = (width,)
+            block[f"{ours}.weight"] = (model.hidden_size,)
         elif model.family == "qwen3":
             block[f"{ours}.weight"] = (model.head_size,)
-    table = (model.vocab_size, width)
-    shapes: dict[str, tuple[int, ...]] = {"embedding.weight": table} if stage.embedding else {}
-    shapes |= {f"layers.{layer}.{name}": one for layer in stage.layers for name, one in block.items()}
-    if stage.head:
-        shapes |= {"norm.weight": (width,), "head.weight": table}
-    return shapes
+    return [block] * model.num_layers
 
 
 def _described_shapes(model: ModelConfig, architecture: Architecture, stage: StageSpec) -> dict[str, tuple[int, ...]]:
@@ -71,6 +80,8 @@ def _described_shapes(model: ModelConfig, architecture: Architecture, stage: Sta
 
 def stored_place(model: ModelConfig, name: str, shape: Sequence[int]) -> Stored:
     """Return where the files of a model have a parameter, or where the file of an adapter has one of its matrices."""
+    if model.block and name.startswith("layers."):  # an export keeps the block's own names
+        return Stored(f"base_model.model.model.{name}" if is_adapter(name) else f"model.{name}", tuple(shape))
     if not model.generic:
         return Stored(hub_name(name), tuple(shape))
     if is_adapter(name):

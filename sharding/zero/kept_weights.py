@@ -25,6 +25,12 @@ def gather_groups(deepspeed: Any, stage: nn.Module) -> None:
             deepspeed.zero.register_external_parameter(reader, parameter)
 
 
+def drop_leaf_hooks(optimizer: Any) -> None:
+    """A custom block is a leaf module, whose parameters are gathered together. Its gradients are summed elsewhere."""
+    while optimizer._leaf_module_hooks:
+        optimizer._leaf_module_hooks.pop().remove()
+
+
 def keep_gathered(stage: nn.Module) -> None:
     """Keep each parameter whole from its first use until the update, which partitions all of them.
 

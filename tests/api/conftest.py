@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -9,8 +10,11 @@ from pathlib import Path
 import pytest
 
 import tessera
+from sharding.config import ModelConfig
+from sharding.custom_block.measure import measured
 from sharding.parts import load_part
 from tessera import registry
+from tests.api.blocks import LLAMA, experts
 
 
 @pytest.fixture
@@ -27,3 +31,14 @@ def register(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callab
 
     yield handed_over
     load_part.cache_clear()
+
+
+@pytest.fixture
+def own(register):
+    """Returns the measured model with a block; by default the example's."""
+
+    def model(block=None, base: ModelConfig = LLAMA, tokens: int = 16, **options) -> ModelConfig:
+        register("block", "own", block or experts())
+        return measured(dataclasses.replace(base, block="own", block_options=options), tokens)
+
+    return model

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-import runpy
-from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
 
-from orchestrator.artifacts.export.export import export_model
 from orchestrator.artifacts.export.generation import load_model
 from orchestrator.artifacts.export.saved_model import open_saved_model
 from orchestrator.artifacts.saved.changed_settings import changed_settings
@@ -18,7 +15,8 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.reference.training import run_reference
 from orchestrator.testing.real_engine import real_engine
-from sharding.config import ModelConfig, OptimizerConfig
+from sharding.config import OptimizerConfig
+from sharding.custom_block.measure import measured
 from sharding.model.kv_cache import KVCache
 from sharding.model.stage import build_stage, whole_model
 from sharding.optimizers.builder import build_optimizer, uses_muon
@@ -26,44 +24,14 @@ from sharding.parts import PartError
 from sharding.plan.flops import forward_flops
 from sharding.plan.partition import partition, whole_stage
 from sharding.plan.presets import parameter_count
-from tessera.block_costs import measured
 from tessera.nn import LlamaBlock
+from tessera.own_parts import with_block
+from tests.api.blocks import LLAMA, Odd, OneLength
 from tests.integration.helpers import committed
 from tests.orchestrator.artifacts.export.runs import IDS, SMALL, train
 from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 from tests.worlds.runtime.numpy_model import CountingTokens, base_spec
 from tests.worlds.runtime.world import RuntimeWorld
-
-LLAMA = ModelConfig(vocab_size=11, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=12)
-EXAMPLE = Path(__file__).parents[2] / "examples" / "own_block.py"
-
-
-class Odd(nn.Module):
-    """Has each kind of parameter that Llama's block lacks."""
-
-    def __init__(self, model: ModelConfig) -> None:
-        super().__init__()
-        width = model.hidden_size
-        self.first, self.tied = nn.Linear(width, width), nn.Linear(width, width, bias=False)
-        self.tied.weight = self.first.weight
-        self.stack = nn.Parameter(torch.empty(3, width, width))
-        self.gate, self.gain = nn.Parameter(torch.tensor(0.25)), nn.Parameter(torch.ones(1, width))
-        self.unused = nn.Parameter(torch.ones(2, width))
-        self.register_buffer("offset", torch.randn(width))
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return x + self.gate * self.gain * self.tied(self.first(x.cumsum(1) + self.offset).tanh()) @ self.stack[1]
-
-
-@pytest.fixture
-def own(register):
-    """Returns the measured model with a block; by default the example's."""
-
-    def model(block=None, base: ModelConfig = LLAMA, tokens: int = 16, **options) -> ModelConfig:
-        register("block", "own", block or runpy.run_path(str(EXAMPLE))["MixtureOfExperts"])
-        return measured(dataclasses.replace(base, block="own", block_options=options), tokens)
-
-    return model
 
 
 def test_llamas_block_as_an_own_one_has_the_costs_of_the_formulas_and_the_same_values(own) -> None:
@@ -114,8 +82,6 @@ def test_a_checkpoint_names_its_block_generates_with_it_and_resumes_only_with_it
     assert (saved.model.block, saved.model.block_hash) == ("own", model.block_hash)
     writer = load_model(saved).module
     torch.testing.assert_close(torch.cat([writer(ids, cache) for ids in IDS.split([22, 1, 1], 1)], 1), run.logits())
-    with pytest.raises(ValueError, match="has the custom block 'own', which transformers does not know"):
-        export_model(saved, tmp_path / "exported")
 
     def changes(**values) -> list[str]:
         config = dataclasses.replace(run.config, model=dataclasses.replace(run.config.model, **values))
@@ -145,16 +111,20 @@ def test_a_block_that_cannot_be_trained_is_refused(own, block, sentence: str) ->
 
 
 @pytest.mark.parametrize(
-    ("setting", "sentence"),
+    ("block", "settings", "sentence"),
     [
-        ("local.tensor_parallel=2", "cannot be split over ranks"),
-        ("local.zero_stage=3", "Set it to 2"),
-        ("model.lora_rank=2", "LoRA|lora_rank"),
+        (Odd, "local.tensor_parallel=2", "'own' has no unchanged Attention or FeedForward"),
+        (LlamaBlock, "local.tensor_parallel=2 local.sequence_parallel=true", "'own' needs whole sequences"),
+        (Odd, "train.attention_logit_every=1", "Attention, which the block 'own' does not have"),
+        (OneLength, "model.mask_documents=true", "the block 'own' fails on fewer"),
+        (OneLength, "serve.while_training=true", "the block 'own' fails on fewer"),
+        (LlamaBlock, "model.lora_rank=2", "needs model.pretrained"),
     ],
 )
-def test_what_only_llamas_block_can_do_is_refused(setting: str, sentence: str) -> None:
+def test_what_a_block_cannot_do_is_refused_before_the_run(register, block, settings: str, sentence: str) -> None:
+    register("block", "own", block)
     with pytest.raises(ConfigError, match=sentence):
-        load(None, ["model.block=own", setting])
+        with_block(load(None, ["model.block=own", "train.seq_len=16", *settings.split()]))
 
 
 @pytest.mark.slow
@@ -234,3 +204,8 @@ def test_a_block_too_large_for_the_driver_is_refused_by_its_narrow_copy(own):
 
     with pytest.raises(PartError, match="depend on later ones"):
         own(unmasked, dataclasses.replace(LLAMA, hidden_size=16384, intermediate_size=65536))
+
+
+def test_a_block_that_sees_later_tokens_in_one_layer_only_is_refused(own):
+    with pytest.raises(PartError, match="depend on later ones in layer 1"):
+        own(lambda model, layer_index: Mixing(model, "no mask" if layer_index else "mask"), tokens=64)

@@ -41,8 +41,7 @@ def main() -> None:
     assert any("resum" in event.detail.lower() for event in events)
     (manifest, *_) = Path(result.checkpoint).glob("*/manifest.json")
     assert f"block_hash: {result.report['config']['model']['block_hash']}" in json.loads(manifest.read_text())["config"]
-    with pytest.raises(tessera.CheckpointError, match="has the custom block 'moe'"):
-        tessera.export(result, "model")
+    assert "class MixtureOfExperts" in (tessera.export(result, "model") / "block.py").read_text()
 
     assert ray.get(ray.remote(lambda: 7).remote()) == 7 and not ray.util.list_named_actors(all_namespaces=True)
     assert surroundings() == before and set(threading.enumerate()) <= threads

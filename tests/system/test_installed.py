@@ -107,8 +107,8 @@ PRINTS = {
 """Example -> all that it prints."""
 ADAPTERS = ("adam_mini_adapter",)
 """These start no run. `test_published_optimizers.py` trains with them."""
-ON_A_CLUSTER = ("ray_data", "ray_tune")
-"""`test_ray_library.py` runs these."""
+ON_A_CLUSTER = ("ray_data", "ray_tune", "scaled_block")
+"""`test_ray_library.py` and `test_block_job.py` run these."""
 METHODS = ("topk_codec", "learned_projection", "soap", "outer_adam")
 """These train for long, and the other examples show that both ways to install are alike."""
 CASES = [

@@ -21,19 +21,22 @@ MOST_BITS = 7
 def modelling_file(saved: SavedModel) -> str:
     """Return the source of the module. It is a template here, because Tessera does not depend on transformers."""
     source = resources.files(__package__).joinpath(f"{MODULE}.py.txt").read_text()
+    if saved.model.block:
+        return source.replace("from transformers import", "from .modeling_block import").replace("Llama", "Block")
     return source.replace("Llama", CLASSES[saved.model.family].removesuffix("ForCausalLM"))
 
 
 def boundary_config(saved: SavedModel) -> dict[str, Any]:
     """Return the entries of config.json. With a type of its own, no program mistakes the model for a plain one."""
     model = saved.model
+    has_exact_angles = not (model.is_pretrained or model.block) and model.rope_scaling == "none"
     return {
         "architectures": ["TesseraForCausalLM"],
         "model_type": "tessera",
         "auto_map": {"AutoConfig": f"{MODULE}.TesseraConfig", "AutoModelForCausalLM": f"{MODULE}.TesseraForCausalLM"},
         "boundaries": [{"layer": layer, "kept": one.kept, "bits": one.bits} for layer, one in saved.boundaries.items()],
         "boundary_rounding": True,
-        "exact_rope_theta": None if model.is_pretrained or model.rope_scaling != "none" else model.rope_theta,
+        "exact_rope_theta": model.rope_theta if has_exact_angles else None,
     }
 
 

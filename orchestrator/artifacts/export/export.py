@@ -1,6 +1,6 @@
 """Writes a trained model as a folder that transformers loads, or its adapter as one that peft loads.
 
-Only a few rows of one tensor are in memory at a time, and torch is not imported.
+Only a few rows of one tensor are in memory at a time, and torch is imported only for a custom block.
 """
 
 from __future__ import annotations
@@ -83,11 +83,6 @@ def export_model(
 
     Raises ValueError (ExportError, CheckpointError, PretrainedError).
     """
-    if saved.model.block:
-        raise ExportError(
-            f"This model has the custom block {saved.model.block!r}, which transformers does not know. "
-            "`tessera generate` runs it."
-        )
     if saved.model.ends is not None:
         raise ExportError(
             f"This model has layers of the codec {saved.model.ends.codec!r}, which transformers does not know. "
@@ -95,6 +90,12 @@ def export_model(
         )
     _check_is_no_source(saved, folder)
     check_folder(folder, overwrite=overwrite)
+    block = None
+    if saved.model.block and not adapter:
+        from orchestrator.artifacts.export.custom_block import ExportedBlock
+
+        block = ExportedBlock(saved.model, saved.seq_len)
+        saved = dataclasses.replace(saved, model=block.model)
     if adapter:
         rows = list(modules_with_rows(saved.model).values()), len(saved.model.trained_tokens)
         configs = {"adapter_config.json": with_row_adapters(_adapter_config(saved), *rows)}
@@ -102,13 +103,16 @@ def export_model(
         weights = [dataclasses.replace(one, dtype=chosen or one.dtype) for one in adapter_weights(saved)]
     else:
         weights, is_tied = model_weights(saved, DTYPES[dtype])
-        configs = _model_configs(saved, weights[0].dtype, is_tied)
+        configs = _model_configs(saved, weights[0].dtype, is_tied, block.config() if block else {})
     parameters = sum(math.prod(one.shape) for one in weights)
     texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()}
     texts |= tokenizer_files(saved, for_gguf=for_gguf)
     only_converts = for_gguf and gguf_changes_tokens(saved)
     texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter, only_converts=only_converts)
     texts |= {} if adapter else modelfile(saved, folder)
+    if block is not None:
+        weights += list(block.tied_weights(weights))
+        texts |= block.files
     if saved.boundaries:
         weights += boundary_weights(saved)
         texts[f"{MODULE}.py"] = modelling_file(saved)
@@ -144,7 +148,7 @@ def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
             raise ExportError(f"{folder} is the folder of {what}. Name a new folder.")
 
 
-def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, dict[str, Any]]:
+def _model_configs(saved: SavedModel, dtype: str, is_tied: bool, of_block: dict[str, Any]) -> dict[str, dict[str, Any]]:
     model = saved.model
     original = base_file(saved.base, CONFIG)
     model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=saved.context)
@@ -162,9 +166,10 @@ def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, di
     tokens["transformers_version"] = original.get("transformers_version") or TRANSFORMERS_VERSION
     if model.is_new_architecture:  # that version has written its config
         tokens["transformers_version"] = f"{model.transformers_version}.0"
+    of_boundaries = boundary_config(saved) if saved.boundaries else {}
     padding = model.pad_token_id if 0 <= model.pad_token_id < model.vocab_size else next(iter(ends), None)
     return {
-        CONFIG: config_of(model, dtype, original) | tokens | (boundary_config(saved) if saved.boundaries else {}),
+        CONFIG: config_of(model, dtype, original) | tokens | of_block | of_boundaries,
         GENERATION_CONFIG: generation | tokens | {"pad_token_id": padding},
     }
 
@@ -199,6 +204,9 @@ def _adapter_config(saved: SavedModel) -> dict[str, Any]:
 
 def _target_modules(model: ModelConfig) -> list[str]:
     """Return peft's `target_modules`. Generic models get full paths: suffixes would match vision and MoE layers too."""
+    if custom := model.custom:
+        adapted = [custom.kind(layer).matrices(adapted_matrices(model)) for layer in range(model.num_layers)]
+        return [f"model.layers.{layer}.{name}" for layer, names in enumerate(adapted) for name in names]
     if not (found := model.generic):
         return adapted_matrices(model)
     matrices = ((layer, one) for layer in range(model.num_layers) for one in found.kind(layer).matrices)

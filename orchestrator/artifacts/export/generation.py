@@ -32,6 +32,7 @@ from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.telemetry.format.text import size
 from sharding.codecs.coefficients.filling import filling
 from sharding.config import FrozenType, ModelConfig
+from sharding.custom_block.measure import as_it_is_now
 from sharding.inspection.settings import pretrained_settings, with_installed_transformers
 from sharding.limits import available_memory
 from sharding.model.interface import StageModule
@@ -271,7 +272,9 @@ def _build(
     config: ModelConfig, saved: SavedModel | None, device: str, dtype: str, frozen: FrozenType | None
 ) -> StageModule:
     """Build the whole model from a checkpoint, and what that lacks from the pretrained model."""
-    config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32", block_hash="")  # as it is now
+    config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32")
+    if config.block:
+        config = as_it_is_now(config, saved.seq_len if saved is not None else config.max_positions)
     if config.ends is not None:
         config = dataclasses.replace(config, codec_ends=dataclasses.replace(config.ends, source_hash="").as_text())
     if frozen and not config.published_4bit:

@@ -25,6 +25,7 @@ BOUNDARIES = (
     "as the training did, which depends a little on later tokens. `generate` does not round, and neither does any "
     "call after `model.config.boundary_rounding = False`: use that to score texts."
 )
+CUSTOM_BLOCK = "Its layers are a custom block, whose code is in `block.py`. Only transformers runs that file."
 ONLY_CONVERTS = (
     "This folder is only for llama.cpp's converter. Its tokenizer leaves out the token with which every text began in "
     "training. llama.cpp adds that token, but transformers would not: for any other use, export without `--for-gguf`."
@@ -78,6 +79,7 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool,
         f"# {_code(manifest.run)}",
         f"A {'LoRA adapter' if adapter else 'language model'} trained with Tessera.",
         "\n".join(f"- {fact}" for fact in facts),
+        *([CUSTOM_BLOCK] if model.block and not adapter else []),
         *([BOUNDARIES] if saved.boundaries else []),
         ONLY_CONVERTS if only_converts else f"```python\n{_usage(saved, adapter)}```",
     ]
@@ -116,7 +118,7 @@ def loader_of(model: ModelConfig, *, adapter: bool) -> str:
 
 def _usage(saved: SavedModel, adapter: bool) -> str:
     kind = loader_of(saved.model, adapter=adapter)
-    trust = ", trust_remote_code=True" if saved.boundaries else ""
+    trust = ", trust_remote_code=True" if saved.boundaries or saved.model.block else ""
     inputs = 'tokenizer("The", return_tensors="pt")'
     if saved.is_chat:
         inputs = (

@@ -32,7 +32,7 @@ _GO_TEMPLATE = Template(
 def modelfile(saved: SavedModel, folder: Path) -> dict[str, str]:
     """Return the file by its name. There is none for a model that Ollama cannot run, or beside the user's own."""
     path = folder / MODELFILE
-    if saved.boundaries or (path.is_file() and not path.read_bytes().startswith(HEADER.encode())):
+    if saved.boundaries or saved.model.block or (path.is_file() and not path.read_bytes().startswith(HEADER.encode())):
         return {}
     tokenizer = saved.tokenizer
     lines = ["FROM ."]

@@ -230,7 +230,7 @@ class NextVersion:
 
     def _answering(self, config: RunConfig) -> RunConfig:
         """The finished version goes on answering, unless the user has chosen or the model cannot be served."""
-        if "serve.while_training" in self.given or config.model.has_custom_layers:
+        if "serve.while_training" in self.given or not config.model.can_be_served:
             return config
         manifest = self._manifest(self.goal.answering)
         published = str(PublishedCheckpoint(manifest.id, manifest.digest))

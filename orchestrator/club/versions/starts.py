@@ -219,9 +219,7 @@ class Gathering:
         sealed = invitation_entries(config, owner.ca_pem)
         notice = replace(self._notice(config), charters=charters)
         lists = (
-            signed_lists(config.run_id, owner, founders)
-            if config.site.trains and not config.model.has_custom_layers
-            else {}
+            signed_lists(config.run_id, owner, founders) if config.site.trains and config.model.can_be_served else {}
         )
         if lists:
             notice = replace(notice, fallback=Fallback(self._notice(serving_after(config)).settings, lists))

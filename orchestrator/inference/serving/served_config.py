@@ -134,6 +134,10 @@ def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dic
             f"checkpoint {manifest.id.folder} has no settings of a model that this version of Tessera knows."
         ) from None
     model = with_installed_transformers(model)
+    if model.block:
+        from sharding.custom_block.measure import as_it_is_now  # it imports torch
+
+        model = as_it_is_now(model, seq_len)
     base = locate_base(model, found.url, given_base)
     if base is None and model.lora_rank:
         raise ConfigError(

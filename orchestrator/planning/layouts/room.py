@@ -39,7 +39,7 @@ class Room:
         self._model = sized_model(config)
         run = ParticipantSections(**ParticipantSections.taken_from(config, model=self._model))
         self._runs = [run]
-        if is_club and not config.model.has_custom_layers:  # such a model cannot be served
+        if is_club and config.model.can_be_served:
             self._runs.append(replace(run, serve=replace(run.serve, only=True, while_training=False)))
         self._settings = cache(self._own_settings)
         self._is_club = is_club

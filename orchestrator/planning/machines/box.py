@@ -59,9 +59,10 @@ class Box:
         found: dict[Degrees, None] = {}
         for tensor in self._tensor_degrees():
             data = kept.get("data_parallel") or _most_data_ranks(self.cards // tensor, sequences, rows_together)
+            splits_tokens = tensor > 1 and not model.block  # a custom block needs whole sequences
             for offload in ("none", "cpu"):
                 for zero_stage in (1, 3) if data > 1 else (1,):
-                    degrees = replace(Degrees(tensor, data, tensor > 1, zero_stage, offload), **kept)
+                    degrees = replace(Degrees(tensor, data, splits_tokens, zero_stage, offload), **kept)
                     if degrees.cards <= self.cards and _is_accepted(degrees, model, sequences, rows_together):
                         found[degrees] = None
         return sorted(found, key=lambda one: (one.offload != "none", one.tensor_parallel, one.zero_stage))
@@ -83,8 +84,6 @@ def _is_accepted(degrees: Degrees, model: ModelConfig, sequences: int, rows_toge
     try:
         check_tensor_parallel(model, degrees.tensor_parallel)
     except ValueError:
-        return False
-    if degrees.zero_stage == 3 and model.block:
         return False
     if rows_together > 1 and sequences % (degrees.data_parallel * rows_together):
         return False

@@ -102,7 +102,7 @@ def _one_run(kind: str, role: Role, waiting: Waiting, system: RunningSystem) -> 
     except NothingToDoError as error:
         waiting.console.print(str(error))
         return RunEnded("finished"), False
-    serves_afterwards = config.serve.after_training and not config.model.has_custom_layers
+    serves_afterwards = config.serve.after_training and config.model.can_be_served
     if end.outcome == "finished" and not serves_afterwards and system.place.job:
         with contextlib.suppress(OSError):
             system.place.write(waiting.folder / FINISHED_AT)

@@ -112,12 +112,14 @@ def export_lines(config: RunConfig, tokenizer: Tokenizer) -> Iterator[str]:
     The rules are those of transformers, which need not be installed. A property test compares them with the library.
     """
     model = config.model
-    if model.block:
-        yield "Warning: a model with model.block cannot be exported. Only Tessera will run it."
+    if model.custom and model.custom.not_exported:
+        yield f"Warning: the block {model.block!r} cannot be exported, because {model.custom.not_exported}."
     elif model.codec_ends:
         yield "Warning: a model whose codec has a sender or a receiver cannot be exported. Only Tessera will run it."
     elif model.generic:
         yield f"Its export will be a {model.generic.class_name} for transformers."
+    elif model.block:
+        yield "Its export will have the block's code, which transformers runs with trust_remote_code=True."
     elif not model_boundaries(model, config.codec, config.layout):  # those have a note of their own
         yield f"Its export will be a {CLASSES[exported_family(model)]} for transformers. {_for_gguf(config, tokenizer)}"
         if model.family == "qwen2":

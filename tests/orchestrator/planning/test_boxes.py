@@ -87,7 +87,11 @@ def test_only_degrees_that_train_accepts_are_tried():
     assert max(degrees.data_parallel for degrees in Box(8, 1e10).choices(model, 2)) == 2
     assert {degrees.data_parallel for degrees in Box(8, 1e10).choices(model, 12, rows_together=2)} == {1, 2, 3, 6}
     custom = Box(8, 1e10).choices(replace(model, block="own"), 8)
-    assert {(degrees.tensor_parallel, degrees.zero_stage) for degrees in custom} == {(1, 1)}
+    assert {degrees.tensor_parallel for degrees in custom} > {1} and {degrees.zero_stage for degrees in custom} == {
+        1,
+        3,
+    }
+    assert not any(degrees.sequence_parallel for degrees in custom)
 
 
 def test_boxes_whose_degrees_differ_from_most_get_overrides():

@@ -93,8 +93,6 @@ def test_a_model_whose_separator_is_not_resolved_does_not_train_without_masks():
         ("optimizer.min_lr_ratio=-0.1", r"optimizer\.min_lr_ratio"),
         ("train.z_loss=0.1 train.objective=dpo", "is for train.objective=next-token"),
         ("model.mask_documents=true train.objective=dpo", "is for train.objective=next-token"),
-        ("model.mask_documents=true model.block=mine", "needs the built-in decoder"),
-        ("train.attention_logit_every=1 model.block=mine", "needs the built-in decoder"),
     ],
 )
 def test_wrong_settings_are_refused(settings, message):

@@ -17,6 +17,7 @@ from orchestrator.inference.config_hooks import unused_in_serving
 from orchestrator.run.preparation.data_sizes import with_possible_objective
 from orchestrator.run.preparation.resolve import founding_notes, resolve_config
 from orchestrator.run.preparation.unused_settings import replaced_settings, unused_by_command, unused_settings
+from sharding.block_layers import BlockKind, BlockLayers
 from tests.orchestrator.club.homes import write_chats
 from tests.orchestrator.config.resolved import load_resolved
 
@@ -154,6 +155,9 @@ def test_a_command_names_what_it_has_no_use_for():
     assert [note.setting for note in served] == ["codec.name", "optimizer.lr"]
 
 
+ONE_LENGTH = BlockLayers((BlockKind({"weight": (99_999,)}, {}, False, False, 0),), (0,) * 8, takes_any_length=False)
+
+
 def started(settings):
     """Return what the start prints."""
     console = PlainConsole(file=io.StringIO())
@@ -175,7 +179,11 @@ def data(tmp_path):
     ("settings", "says"),
     [
         ("data.packing=true", ""),
-        ("data.packing=true model.block=mine", "data.packing=true becomes false, because the custom block 'mine'"),
+        ("data.packing=true model.block=mine", ""),
+        (
+            f"data.packing=true model.block=mine model.block_layers={ONE_LENGTH.as_text()}",
+            "data.packing=true becomes false, because the custom block 'mine'",
+        ),
         ("data.packing=true data.source=pairs.jsonl train.objective=dpo", "data.packing=true becomes false"),
         ("data.packing=true data.source=text.txt", "data.packing=true has no effect"),
         ("data.source=pairs.jsonl train.objective=dpo train.pairs=500", "train.pairs=500 becomes 38"),

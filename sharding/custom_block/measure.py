@@ -6,6 +6,7 @@ Legend: B batch, T tokens, D hidden size.
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -13,11 +14,17 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
+from sharding.block_layers import BlockKind, BlockLayers, LayerType
+from sharding.block_source import SourceError
 from sharding.config import ModelConfig
-from sharding.model.own_block import new_block
-from sharding.parts import PartError, find_part
-from tessera.block_causality import check_causal
+from sharding.custom_block.plain_layers import PlainLayers
+from sharding.custom_block.trials import BlockTrials
+from sharding.model.blocks import Attention
+from sharding.model.own_block import new_block, parameter_shapes_of, takes_index
+from sharding.parts import Part, PartError, find_part
+from sharding.pretrained.names import is_adapter
 
 aten = torch.ops.aten
 PRODUCTS = {aten.mm: 0, aten.bmm: 0, aten.mv: 0, aten.addmm: 1, aten.baddbmm: 1, aten.addmv: 1}
@@ -26,31 +33,99 @@ STAND_IN = 0.01
 """The value of all weights and products on the CPU."""
 
 
+@dataclasses.dataclass(frozen=True)
+class _Pass:
+    """What the forward pass of one sequence shows."""
+
+    flops: int
+    saved_bytes: int
+    """What is kept for the backward pass."""
+    plain: dict[str, LayerType]
+
+
+@dataclasses.dataclass(frozen=True)
+class _Layer:
+    kind: BlockKind
+    costs: _Pass
+    takes_any_length: bool
+
+
 def measured(model: ModelConfig, seq_len: int) -> ModelConfig:
-    """Return the model with the hash, the sizes, the FLOPs and the activations of its block. Raises PartError."""
+    """Return the model with the hash, the costs and the description of its blocks. Raises PartError."""
     part = find_part("block", model.block, model.block_hash or None)
-    model = dataclasses.replace(model, block_hash=part.source_hash, block_sizes=[])
+    model = dataclasses.replace(model, block_hash=part.source_hash, block_sizes=[], block_layers="")
+    different = model.num_layers if takes_index(model) else 1
+    layers = [_measured_layer(model, layer, seq_len, different) for layer in range(different)]
+    layers *= model.num_layers // different
+    kinds: list[BlockKind] = []
+    for layer in layers:
+        if layer.kind not in kinds:
+            kinds.append(layer.kind)
+    described = BlockLayers(
+        tuple(kinds),
+        tuple(kinds.index(layer.kind) for layer in layers),
+        all(layer.takes_any_length for layer in layers),
+        _why_not_exported(part, kinds),
+    )
+    different_shapes = dict.fromkeys(tuple(kind.shapes.items()) for kind in kinds)
+    return dataclasses.replace(
+        model,
+        block_layers=described.as_text(),
+        block_sizes=[math.prod(shape) for shapes in different_shapes for _, shape in shapes],
+        block_flops=round(sum(layer.costs.flops for layer in layers) / len(layers) / seq_len),
+        block_activations=round(max(layer.costs.saved_bytes for layer in layers) / seq_len),
+    )
+
+
+def as_it_is_now(model: ModelConfig, seq_len: int) -> ModelConfig:
+    """Return a trained model with this machine's source of its block, which may have changed. Raises PartError."""
+    if model.custom and find_part("block", model.block).source_hash == model.block_hash:
+        return model
+    now = measured(dataclasses.replace(model, block_hash=""), seq_len)
+    if model.block_sizes not in ([], now.block_sizes):
+        raise PartError(f"The block {model.block!r} has other parameters here than in its run.")
+    return now
+
+
+def _why_not_exported(part: Part, kinds: list[BlockKind]) -> str:
+    if reserved := [name for kind in kinds for name in kind.shapes if is_adapter(name)]:
+        return f"its parameter {reserved[0]} has a name of LoRA's"
+    try:
+        part.source()
+    except SourceError as error:
+        return str(error)
+    return ""
+
+
+def _measured_layer(model: ModelConfig, layer: int, seq_len: int, different: int) -> _Layer:
+    """`different` layers are measured in all."""
     with torch.device("meta"):
-        block = new_block(model)
-    sizes = [one.numel() for one in block.parameters()]
-    if not sizes or not all(one.requires_grad and one.numel() for one in block.parameters()):
+        block = new_block(model, layer)
+    shapes = parameter_shapes_of(block)
+    if not shapes or not all(one.requires_grad and one.numel() for one in block.parameters()):
         raise PartError(
             f"The block {model.block!r} needs parameters, and all of them are trained: make frozen ones buffers."
         )
     try:
-        flops, saved = _forward(block, model, seq_len, "meta")
+        costs = _forward(block, model, seq_len, "meta")
     except PartError:
         raise
     except Exception:  # the meta device has no values to route by; a real mistake comes again
-        flops, saved = _forward_with_values(block, model, seq_len)
-    per_token = {"block_flops": round(flops / seq_len), "block_activations": round(saved / seq_len)}
-    model = dataclasses.replace(model, block_sizes=sizes, **per_token)  # type: ignore[arg-type]
-    check_causal(model, seq_len)
-    return model
+        with torch.device("meta"):
+            block = new_block(model, layer)
+        costs = _forward_with_values(block, model, seq_len)
+    size = sum(map(math.prod, shapes.values()))
+    trials = BlockTrials(model, layer, size, costs.flops // seq_len, seq_len, different)
+    trials.check_causal()
+    is_tokenwise = trials.is_tokenwise()
+    attentions = [module for module in block.modules() if isinstance(module, Attention)]
+    width = sum(one.num_kv_heads * one.head_size for one in attentions) if is_tokenwise else model.hidden_size
+    kind = BlockKind(shapes, costs.plain, bool(attentions), is_tokenwise, 2 * width)
+    return _Layer(kind, costs, is_tokenwise or trials.takes_any_length())
 
 
-def _forward_with_values(block: nn.Module, model: ModelConfig, tokens: int) -> tuple[int, int]:
-    """Return the FLOPs and the kept bytes of a block's forward pass, measured on the CPU.
+def _forward_with_values(block: nn.Module, model: ModelConfig, tokens: int) -> _Pass:
+    """Measure a block's forward pass on the CPU.
 
     Each weight is one repeated value and no product is computed, so any size fits.
     """
@@ -70,8 +145,8 @@ def _forward_with_values(block: nn.Module, model: ModelConfig, tokens: int) -> t
         raise PartError(f"The block {model.block!r} fails on an input of {shape}: {error!r}") from error
 
 
-def _forward(block: nn.Module, model: ModelConfig, tokens: int, device: str) -> tuple[int, int]:
-    """Return the FLOPs of one sequence, and the bytes that are kept for its backward pass."""
+def _forward(block: nn.Module, model: ModelConfig, tokens: int, device: str) -> _Pass:
+    """Measure the forward pass of one sequence. The block is of no further use."""
     x_BTD = torch.ones(1, tokens, model.hidden_size, device=device, requires_grad=True)
     state = [*block.parameters(), *block.buffers()]
     versions = [one._version for one in state]
@@ -81,7 +156,8 @@ def _forward(block: nn.Module, model: ModelConfig, tokens: int, device: str) -> 
         kept.append(tensor)
         return tensor
 
-    operations = _Operations()
+    plain = PlainLayers(block)
+    operations = _Operations(plain)
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor), _FusedAttention(operations), operations:
         y_BTD = block(x_BTD)
     name = f"The block {model.block!r}"
@@ -96,18 +172,20 @@ def _forward(block: nn.Module, model: ModelConfig, tokens: int, device: str) -> 
     storages = {one.untyped_storage()._cdata: one.untyped_storage().nbytes() for one in kept}
     for one in state:
         storages.pop(one.untyped_storage()._cdata, None)
-    return operations.flops, sum(storages.values())
+    return _Pass(operations.flops, sum(storages.values()), plain.found())
 
 
 class _Operations(TorchDispatchMode):
     """Counts the FLOPs of matrix products and convolutions, as `sharding.plan.flops` does, and skips the products."""
 
-    def __init__(self) -> None:
+    def __init__(self, plain: PlainLayers) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
+        self._plain = plain
         self.flops = 0
         self.is_random = False
 
     def __torch_dispatch__(self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
+        self._plain.note(tree_leaves((args, kwargs)))
         self.is_random |= torch.Tag.nondeterministic_seeded in func.tags
         if (first := PRODUCTS.get(func.overloadpacket)) is not None:
             left, right = args[first : first + 2]
