@@ -11,7 +11,7 @@ them, and `export` adds these sums with one reduce-scatter. Otherwise it has onl
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 import torch
@@ -87,16 +87,17 @@ class Accumulator:
         to_zero = self._begin_to_add(name)
         self._kept_parts.whole(self._kept, name).addmm_(left, right, beta=int(not to_zero))
 
-    def add_stacked(self, names: Sequence[str], gradients: Tensor) -> None:
-        """Add the stacked gradients of parameters that follow each other in the vector. A collective call."""
-        if self._buckets is not None or len({name in self._cleared for name in names}) > 1:
-            for name, gradient in zip(names, gradients, strict=True):
-                self.add(name, gradient)
-            return
+    def add_stacked(self, names: Sequence[str], add: Callable[[Tensor, bool], None]) -> bool:
+        """Add in place to the sums of parameters of one shape that follow each other. Return whether that is possible.
+
+        add: gets the sums as one tensor, and whether they count as zero, whatever they hold.
+        """
+        if not self.is_whole or len({name in self._cleared for name in names}) > 1:
+            return False
         to_zero = [self._begin_to_add(name) for name in names]
         first, last = (self._kept_parts.common(name)[0] for name in (names[0], names[-1]))
-        total = self._kept[first.start : last.stop].view(gradients.shape)
-        torch.add(gradients, 0.0 if all(to_zero) else total, out=total)
+        add(self._kept[first.start : last.stop].view(len(names), *self._slices[names[0]].sizes), all(to_zero))
+        return True
 
     def _begin_to_add(self, name: str) -> bool:
         """Return whether the gradient has to overwrite the parameter's sum."""

@@ -1,8 +1,9 @@
 """The linear layers of a mixture's experts, which are trained as one grouped product.
 
 Each expert keeps its own parameter, so checkpoints, optimizers and quantisation see ordinary matrices. The passes see
-one operation. On a GPU that is torch's `grouped_mm`, and the host never learns how many rows each expert has. Elsewhere
-each expert's product is written straight into its rows of the result.
+one operation, torch's `grouped_mm`. It has one kernel for bf16 on GPUs such as the H100, whose host then never waits to
+learn each expert's rows, and is a loop in C++ on others. Where it does not apply, each expert's product is written
+straight into its rows of the result.
 
 Legend: R rows, E experts, I inputs, O outputs.
 """
@@ -91,10 +92,8 @@ class _Gradients(torch.autograd.Function):
         of_weights: Sequence[Tensor | None] = [None]
         if module.record is not None:
             module.record(x_RI, g_RO, rows)
-        elif has_grouped_kernel(x_RI, g_RO.shape[1]):
-            of_weights = stacked_gradients(x_RI, g_RO, rows).unbind()
         else:
-            of_weights = [g.T @ x for x, g in rows.split(x_RI, g_RO)]
+            of_weights = list(weight_gradients(x_RI, g_RO, rows))
         g_RI = _product(g_RO, module.weights(), rows, is_forward=False) if ctx.needs_input_grad[0] else None
         return g_RI, None, None, *of_weights
 
@@ -109,21 +108,50 @@ class _Values(torch.autograd.Function):
         return gradients[0], None, None, None
 
 
-def has_grouped_kernel(x: Tensor, outputs: int) -> bool:
-    """Whether `grouped_mm` computes the products of this input, which have this many outputs."""
-    is_aligned = not any(width * x.element_size() % ALIGNMENT for width in (x.shape[1], outputs))
-    return is_aligned and accelerator(x.device).groups_products()
+def weight_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows) -> Iterator[Tensor]:
+    """Yield the gradient of each expert's weight, which is zero without rows."""
+    if _has_kernel(x_RI, g_RO.shape[1]):
+        return iter(_stacked_gradients(x_RI, g_RO, rows).unbind())
+    return (g.T @ x for x, g in rows.split(x_RI, g_RO))
 
 
-def stacked_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows) -> Tensor:
-    """Return the gradients of all weights, [E, O, I], if `has_grouped_kernel`. They are zero without rows."""
+def add_weight_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows, sums_EOI: Tensor, to_zero: bool) -> None:
+    """Add the gradients of all weights to their sums. With `to_zero`, those count as zero, whatever they hold."""
+    if _has_kernel(x_RI, g_RO.shape[1]):
+        torch.add(_stacked_gradients(x_RI, g_RO, rows), 0.0 if to_zero else sums_EOI, out=sums_EOI)
+        return
+    factors = g_RO.T.split_with_sizes(rows.counts, 1), x_RI.split_with_sizes(rows.counts)
+    for total, count, left, right in zip(sums_EOI.unbind(), rows.counts, *factors, strict=True):
+        if not (count or to_zero):
+            continue
+        if total.dtype is x_RI.dtype:  # the product is never stored
+            total.addmm_(left, right, beta=int(not to_zero))
+        else:
+            torch.add(left @ right, 0.0 if to_zero else total, out=total)
+
+
+def _stacked_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows) -> Tensor:
     return nn.functional.grouped_mm(g_RO.T, x_RI.contiguous(), offs=rows.ends_E)
+
+
+def _is_aligned(x: Tensor, outputs: int) -> bool:
+    return not any(width * x.element_size() % ALIGNMENT for width in (x.shape[1], outputs))
+
+
+def _has_kernel(x: Tensor, outputs: int) -> bool:
+    return _is_aligned(x, outputs) and accelerator(x.device).groups_products()
 
 
 def _product(x: Tensor, weights: Sequence[Tensor], rows: SortedRows, *, is_forward: bool) -> Tensor:
     outputs = weights[0].shape[0 if is_forward else 1]
-    if has_grouped_kernel(x, outputs):
-        weights_EOI = _stacked(weights)
+    weights_EOI = None
+    if _has_kernel(x, outputs):
+        weights_EOI = _as_one_tensor(weights)
+        if weights_EOI is None:
+            weights_EOI = torch.stack(list(weights))
+    elif x.is_cpu and _is_aligned(x, outputs):  # there `grouped_mm` is the loop below in C++, which is not worth a copy
+        weights_EOI = _as_one_tensor(weights)
+    if weights_EOI is not None:
         return nn.functional.grouped_mm(x, weights_EOI.mT if is_forward else weights_EOI, offs=rows.ends_E)
     y = x.new_empty(len(x), outputs)
     for weight, count, (own, result) in zip(weights, rows.counts, rows.split(x, y), strict=True):
@@ -132,13 +160,14 @@ def _product(x: Tensor, weights: Sequence[Tensor], rows: SortedRows, *, is_forwa
     return y
 
 
-def _stacked(weights: Sequence[Tensor]) -> Tensor:
-    """Return the weights as [E, O, I]. That needs no copy under ZeRO 1 and 2, whose flat buffer has them in a row."""
+def _as_one_tensor(weights: Sequence[Tensor]) -> Tensor | None:
+    """Return a view [E, O, I] of weights that follow each other in memory, as in the flat buffer of ZeRO 1 and 2."""
     first = weights[0]
     start = first.data_ptr()
     stop = start + len(weights) * first.nbytes
     storage = first.untyped_storage()
-    is_in_a_row = [weight.data_ptr() for weight in weights] == list(range(start, stop, first.nbytes))
-    if is_in_a_row and stop <= storage.data_ptr() + storage.nbytes() and not start % ALIGNMENT:
-        return first.as_strided((len(weights), *first.shape), (first.numel(), *first.stride()))
-    return torch.stack(list(weights))
+    if start % ALIGNMENT or stop > storage.data_ptr() + storage.nbytes():
+        return None
+    if [weight.data_ptr() for weight in weights] != list(range(start, stop, first.nbytes)):
+        return None
+    return first.as_strided((len(weights), *first.shape), (first.numel(), *first.stride()))

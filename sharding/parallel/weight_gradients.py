@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from sharding.parallel.frozen import FrozenMatrix
-from sharding.parallel.grouped_linear import GroupedLinear, SortedRows, has_grouped_kernel, stacked_gradients
+from sharding.parallel.grouped_linear import GroupedLinear, SortedRows, add_weight_gradients, weight_gradients
 
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
@@ -110,7 +110,7 @@ class WeightGradients:
             layers in memory, which activation checkpointing would save.
         compiled: leave all weight gradients to the backward pass, because torch cannot compile one that records.
         add_product: takes a gradient as two factors instead, if it can add their product without storing it.
-        add_stacked: takes the gradients of a `GroupedLinear` as one tensor instead, with the names of its weights.
+        add_stacked: adds the gradients of a `GroupedLinear` in place if it can, as `Accumulator.add_stacked` does.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class WeightGradients:
         at_once: bool,
         compiled: bool = False,
         add_product: Callable[[str, Tensor, Tensor], None] | None = None,
-        add_stacked: Callable[[Sequence[str], Tensor], None] | None = None,
+        add_stacked: Callable[[Sequence[str], Callable[[Tensor, bool], None]], bool] = lambda names, add: False,
     ) -> None:
         parts = [] if compiled else list(module.named_modules())
         self._layers = {
@@ -180,14 +180,10 @@ class WeightGradients:
 
     def _compute_group(self, names: Sequence[str], x: Tensor, gradient: Tensor, rows: SortedRows) -> None:
         """Data parallel ranks add each gradient together, so an expert without rows gets one, too."""
-        if self._add_stacked is not None and has_grouped_kernel(x, gradient.shape[1]):
-            self._add_stacked(names, stacked_gradients(x, gradient, rows))
+        if self._add_stacked(names, partial(add_weight_gradients, x, gradient, rows)):
             return
-        for name, (own_x, own_gradient) in zip(names, rows.split(x, gradient), strict=True):
-            if self._add_product is None:
-                self._add(name, weight_gradient(own_x, own_gradient))
-            else:
-                self._add_product(name, own_gradient.T, own_x)
+        for name, of_weight in zip(names, weight_gradients(x, gradient, rows), strict=True):
+            self._add(name, of_weight)
 
     def finish(self, key: Key | None = None) -> None:
         """Compute the gradients of one microbatch, or of all, in the order of the backward passes."""

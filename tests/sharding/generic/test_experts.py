@@ -69,7 +69,7 @@ def test_outputs_and_gradients_are_those_of_transformers_and_zero_for_an_expert_
 @pytest.mark.usefixtures("one_rank", "with_kernel")
 @pytest.mark.parametrize(("zero", "recomputes"), [(1, False), (3, False), (3, True)])
 def test_the_engine_sums_the_gradients_of_torch_and_counts_a_repeated_microbatch_once(zero, recomputes):
-    config = config_for(write_model("qwen3_moe", num_experts=32, num_local_experts=32))
+    config = config_for(write_model("qwen3_moe", num_experts=32, num_local_experts=32), "model.expert_balance=0")
     local = replace(config.local, zero_stage=zero, activation_checkpointing=recomputes)
     config = replace(config, local=local, train=replace(config.train, schedule=ScheduleName.ZERO_BUBBLE))
     engine = StageEngine(EngineSpec(**Sections.taken_from(config), stage=whole_stage(config.model)))
@@ -95,7 +95,19 @@ def test_weights_are_stacked_without_a_copy_only_if_they_lie_in_a_row():
     flat = torch.randn(8 + 3 * 32)
     in_a_row = list(flat[8:].view(3, 4, 8))
     misaligned = list(flat[1:97].view(3, 4, 8))
-    for weights in (in_a_row, in_a_row[::-1], misaligned, [one.clone() for one in in_a_row]):
-        stacked = grouped_linear._stacked(weights)
-        assert torch.equal(stacked, torch.stack(weights))
-        assert (stacked.data_ptr() == weights[0].data_ptr()) == (weights is in_a_row)
+    view = grouped_linear._as_one_tensor(in_a_row)
+    assert view.data_ptr() == in_a_row[0].data_ptr() and torch.equal(view, torch.stack(in_a_row))
+    for weights in (in_a_row[::-1], [in_a_row[0], in_a_row[2]], misaligned, [one.clone() for one in in_a_row]):
+        assert grouped_linear._as_one_tensor(weights) is None
+
+
+@pytest.mark.usefixtures("with_kernel")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_first_gradients_overwrite_all_sums_and_later_ones_are_added_in_fp32(dtype):
+    rows = grouped_linear.SortedRows(torch.tensor([1, 1, 3]), 4)
+    x, g = torch.arange(48).view(2, 3, 8).remainder(5).to(dtype)
+    sums = torch.full((4, 8, 8), torch.nan)
+    for to_zero in (True, False):
+        grouped_linear.add_weight_gradients(x, g, rows, sums, to_zero)
+    once = [g[own].T @ x[own] for own in (slice(0), slice(2), slice(0), slice(2, 3))]
+    assert torch.equal(sums, 2 * torch.stack(once).float())

@@ -63,5 +63,5 @@ def test_ranks_get_the_gradients_of_a_cpu_from_grouped_products():
         assert np.concatenate([gradient for gradient, _ in parts]) == pytest.approx(wanted, abs=1e-6, rel=1e-4)
     _, counts = results[0][0]
     assert counts.calls["_grouped_mm"] == len(STEPS[0]) * LAYERS * 9, "three matrices, each with three products"
-    assert not counts.calls["stack"], "the weights are in ZeRO's flat buffer"
+    assert counts.calls["stack"] <= len(STEPS[0]), "only the balancing loss: the weights are in ZeRO's flat buffer"
     assert not [place for place in counts.waits_at if "expert" in place or "grouped" in place]
