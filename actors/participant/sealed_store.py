@@ -328,7 +328,7 @@ class SealedStore:
                 off = 0
                 if awaits_people and answers is not None and not answers.refusals:
                     off = wanted.terms.threshold - len(answers.shares)
-                self.report(TrusteesAwaited(self.spec.name, manifest.id.commit, told := why, off))
+                self.report(TrusteesAwaited(self.spec.name, manifest.id.commit, told := why, off, awaits_people))
             if waited_s >= limit_s:
                 break
             await asyncio.sleep(min(LAST_POLL_S, max(FIRST_POLL_S, waited_s / 10)))

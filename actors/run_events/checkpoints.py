@@ -117,6 +117,8 @@ class TrusteesAwaited(RunEvent):
     """Who has said what, and who is awaited."""
     members_off: int = 0
     """How many more trustees of a club have to be on. It is 0 if that is not the reason."""
+    are_members: bool = False
+    """Whether the trustees' own commands answer by themselves, as in a club."""
     template = (
         "{participant} waits for the keys of the checkpoint of commit {commit}: {answers}. Trustees answer with "
         "`tessera trustee run`"
@@ -126,7 +128,8 @@ class TrusteesAwaited(RunEvent):
     def sentence(self) -> str:
         """A club's members answer by being on, and need no command."""
         if not self.members_off:
-            return super().sentence
+            sentence = super().sentence
+            return sentence.rpartition(". Trustees answer")[0] if self.are_members else sentence
         awaited = f"{self.members_off} more of the members"
         return f"{self.participant} waits for {awaited} to be on, to unlock its part of the model"
 

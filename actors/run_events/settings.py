@@ -65,18 +65,22 @@ class LossSpiked(RunEvent):
     step: int
     loss: float
     usual: float
+    template = "step {step}: the loss has jumped from {usual:.3g} to {loss:.3g}"
+
+
+@event("spike", Severity.WARNING)
+class SpikeSkipped(RunEvent):
+    """A decision has given up a round whose loss has spiked. All members report it, since each site has its own log."""
+
     commit: int
     """The commit from which the run continues."""
     skipped: int
-    template = (
-        "step {step}: the loss has jumped from {usual:.3g} to {loss:.3g}, so the run continues from commit {commit} "
-        "and skips {skipped:,} samples"
-    )
+    template = "after a spike of the loss, the run continues from commit {commit} and skips {skipped:,} samples"
 
 
 @event("spike", Severity.WARNING)
 class SpikeTrained(RunEvent):
-    """The loss has spiked, and the run may not skip samples again."""
+    """A round whose loss has spiked is committed, as the run may not skip samples again. All members report it."""
 
     step: int
     loss: float

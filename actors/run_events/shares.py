@@ -63,6 +63,6 @@ class AdmissionAwaited(RunEvent):
     stage: int
     code: str
     template = (
-        "{participant} waits for a friend who is a trustee to agree, on her page or with `tessera trustee approve`. "
+        "{participant} waits for a trustee to agree, on her page or with `tessera trustee approve`. "
         "Tell her the code {code} by phone; it is for stage {stage}"
     )

@@ -123,7 +123,7 @@ class GuestCommand:
         place_state(self._folder, self._own.limits.state_dir)
         if not (self._folder / NOTICE).exists():
             own = machine_code(self._greeter.identity.peer_id)
-            self._say(f"The code of this machine is {own}. A friend may ask you for it, to admit you.")
+            self._say(f"The code of this machine is {own}. A trustee may ask you for it, to admit you.")
         notice, answer = self.await_start()
         try:
             if is_void(self._greeter.identity, notice.run_id):

@@ -250,7 +250,7 @@ class HostCommand:
         with self._system.opened_port(training, self._config.mesh, self._say) as contacts:
             if training.invited() and training.contacts and training.contacts[0] not in contacts:
                 self._say(
-                    f"Earlier tickets name another address. Friends add this to their command: --address {contacts[0]}"
+                    f"Earlier tickets name another address. Members add this to their command: --address {contacts[0]}"
                 )
             asked = training.asked if _has_history(standing) else self._asked
             self._training = replace(training, contacts=contacts, asked=asked)
@@ -277,9 +277,9 @@ class HostCommand:
             self._say(line)
         has_gathered = self._drafter.gathering is not None
         if has_gathered and notice.is_first:
-            self._say(f"Your friends now confirm the list of founders. Its code is {notice.charters[0].code}.")
+            self._say(f"The members now confirm the list of founders. Its code is {notice.charters[0].code}.")
         if not (has_gathered or is_restarted or notice.labs):
-            self._say("If a friend's machine is lost for good, invite somebody on your page to take its place.")
+            self._say("If a member's machine is lost for good, invite somebody on your page to take its place.")
 
     def _remember(self) -> None:
         options = ["--expect", str(self._expect)] if self._expect else []  # the stages may be cut again

@@ -15,6 +15,7 @@ from typing import NoReturn
 
 from actors.limits.allowance import LEAVE
 from actors.transport.security.identity import Identity
+from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
@@ -293,6 +294,11 @@ class SwitchingLab:
             labs = all_names(sorted(labs_of(notice)))
             step = notice.settings.get("checkpoint.resume_commit", 0)
             self._say(printable(f"{labs} go on from step {step:,}, with {len(notice.founders)} stages."))
+            if self._folder.name not in labs_of(self._notice):  # it has not seen them decided
+                for step, samples in _skips(notice)[len(_skips(self._notice)) :]:
+                    self._say(
+                        f"After a spike or by the trustees' word, {samples:,} samples are skipped at step {step:,}."
+                    )
         self._notice = notice
         others = self._calls.present(self._system.clock.wall()).values()
         witnesses = sum(one.has_finished and one.run == notice.number for one in others)
@@ -494,6 +500,10 @@ class SwitchingLab:
         club = ClubFolder.at(self._folder)
         assert club is not None
         return club
+
+
+def _skips(notice: Notice) -> list[tuple[int, int]]:
+    return CheckpointConfig(resumed_skips=notice.settings.get("checkpoint.resumed_skips", [])).skips_before
 
 
 def _needed_checkpoints(notice: Notice, effects: Sequence[rule.Effect]) -> set[CheckpointId]:

@@ -694,7 +694,8 @@ class StageEngine:
                 return norm
             self._named.wake()
             self._named.set_step_count(spec.codec_steps.updates_before(step))
-            self._update(flat, scale * stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.stage.stages), step)
+            limit = self.steering.at(step).optimizer.max_grad_norm
+            self._update(flat, scale * stage_clip_factor(norm, limit, spec.stage.stages), step)
             self._accumulator.clear(self._parameters)  # the sums of the codecs are those of the whole round
         self._work.stepped += new_microbatches
         return norm

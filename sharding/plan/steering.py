@@ -26,6 +26,8 @@ CHECKPOINT_INTERVAL = "checkpoint.interval"
 SNAPSHOT_INTERVAL = "train.local_snapshot_interval"
 GO_BACK = "checkpoint.resume_commit"
 """As a change of a club's run, it names the checkpoint to which the run returns once. It is no lasting setting."""
+SKIP_STEPS = "checkpoint.skip_steps"
+"""Beside `GO_BACK`, the steps whose samples the run leaves out there."""
 STEERABLE = (
     "optimizer.lr",
     "optimizer.schedule",
@@ -33,6 +35,7 @@ STEERABLE = (
     "optimizer.min_lr_ratio",
     "optimizer.schedule_start",
     DECAY_START,
+    "optimizer.max_grad_norm",
     LAST_STEP,
     "train.num_microbatches",
     "averaging.interval",
@@ -58,7 +61,7 @@ class Change:
     settings: str = "{}"
     """Key -> value, as JSON."""
     signature: bytes = b""
-    """The owner's signature of the settings; empty for a skip."""
+    """The owner's signature of the settings; empty for a skip after a spike."""
     skipped: int = 0
     """The number of samples that are left out before this step."""
     moved: int = 0
@@ -210,6 +213,11 @@ class Steering:
                 changes[number] = replace(change, sample=self.first_skipped(number))
         return self.after(moved_to(changes, commit))
 
+    def ordered_skip(self, values: Mapping[str, Any]) -> int:
+        """Return the number of samples that an order to go back leaves out after its checkpoint."""
+        train = self.newest.train
+        return int(values.get(SKIP_STEPS, 0)) * train.num_microbatches * train.microbatch_size
+
     def first_skipped(self, number: int) -> int:
         """Return the first sample that the skip with this place in `changes` leaves out."""
         skip = self.changes[number]
@@ -249,6 +257,7 @@ class Steering:
                 skips = [*skips, (change.sample, change.sample + change.skipped)]
             values = self.resolved(change)
             values.pop(GO_BACK, None)
+            values.pop(SKIP_STEPS, None)
             mixes = [(sample, values.pop(MIX))] if MIX in values else []
             history = History(before.history.values | values, before.history.mixes + mixes, skips)
             spans.append(_Span(change.step, sample, before.settings.with_values(values), history))

@@ -76,16 +76,16 @@ def sources(tmp_path):
     return text_file(tmp_path, "a.txt", ["red", "green", "blue"]), text_file(tmp_path, "b.txt", ["one", "two", "ten"])
 
 
-def torch_losses(config, steps):
+def torch_losses(config, steps, clips_from):
     """Train on each step's rows with its learning rate."""
     model = whole_model(config.model, config.train.seed)
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0)
     losses = []
-    for rate, rows in steps:
+    for step, (rate, rows) in enumerate(steps):
         ids = torch.from_numpy(np.array(rows)).long()
         loss = torch.nn.functional.cross_entropy(model(ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten())
         loss.backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0 if step < clips_from else 0.05)
         optimizer.param_groups[0]["lr"] = rate
         optimizer.step()
         optimizer.zero_grad()
@@ -100,7 +100,7 @@ def test_a_steered_run_equals_a_torch_loop_and_the_reference_and_resumes_with_it
     first, second = opener(), opener.added_source({"source": sources[1]})
     a, b = ({"source": name, "fingerprint": identity(one)} for name, one in zip(sources, (first, second), strict=True))
     with SteeredWorld(config) as world:
-        larger = world.steer(1, {"optimizer.lr": 0.005, "train.num_microbatches": 6})
+        larger = world.steer(1, {"optimizer.lr": 0.005, "train.num_microbatches": 6, "optimizer.max_grad_norm": 0.05})
         mixed = world.steer(larger + 1, {"data.mix": [a | {"weight": 1}, b | {"weight": 3}]})
         only_b = world.steer(mixed + 1, {"data.mix": [b | {"weight": 1}]})
         ending = {"optimizer.schedule": "wsd", "optimizer.decay_start": "+0", "train.steps": "+5"}
@@ -119,7 +119,7 @@ def test_a_steered_run_equals_a_torch_loop_and_the_reference_and_resumes_with_it
             rows += [source.train_sample(used[place] + row) for row in range(counts[place])]
             used[place] += counts[place]
         steps.append((rate, rows))
-    assert losses == pytest.approx(torch_losses(config, steps), rel=1e-5)
+    assert losses == pytest.approx(torch_losses(config, steps, larger), rel=1e-5)
 
     followed = []
     steered = Steered(config.steering.after(decision.changes), opener)

@@ -111,6 +111,11 @@ def test_the_next_cut_keeps_a_skip_that_no_checkpoint_has_the_usual_loss_and_the
         start = newest_run(player).checkpoint
         assert (start.first_commit, start.first_sample) == (10, 15 * SAMPLES)
         log = player.world.trace.text()
+    for name, labs in (
+        ("SpikeSkipped", {"north", "east", "south", "west"}),
+        ("SpikeTrained", {"north", "south", "west"}),
+    ):
+        assert {lab for lab in NAMES for line in log.splitlines() if name in line and lab in line} == labs
     # The second half of the garbage is a spike in the first step of the new cut, which may not skip again.
     assert log.count("LossSpiked") == 1 and "SpikeTrained" in log.rpartition("go on from step 10")[2]
 
@@ -171,7 +176,7 @@ def typed(player: Player, lab: str, change: str) -> None:
     def command() -> None:
         club = exchange_mail(club_named(CLUB), world.system.network)
         requests = SettingRequests(club)
-        requests.ask(requests.checked(given_values([change], requests.config)))
+        requests.ask(requests.checked(given_values(change.split(), requests.config)))
         send_mail(club, lambda line: None, world.system.network)
 
     on_login_node(world, world.machines[lab], command)
@@ -396,6 +401,29 @@ def test_going_back_before_a_skip_leaves_the_same_samples_out_again(*, switches:
     assert player.commits[6] == 2
     assert [steering.sample_at(step) // SAMPLES for step in (6, 11, 12, 23)] == [6, 11, 15, 26]
     assert log.count("LossSpiked") == 1 and "SpikeTrained" not in log
+
+
+@pytest.mark.parametrize("switches", [False, True], ids=["within a cut", "to an earlier cut"])
+def test_the_trustees_skip_data_while_going_back_and_change_the_clipping(*, switches: bool) -> None:
+    with begun(Steered(32, steps=22, settings=("checkpoint.interval=6",))) as player:
+        player.play_until(lambda: player.step >= 7)
+        player.world.has_reference = not switches  # the world's reference knows only the skips that a run decides
+        if switches:
+            player.strike(Strike("west", 0, away_s=FOR_GOOD_S))
+            player.play_until(lambda: len(player.trained) == 2)
+        with pytest.raises(ConfigError, match=r"needs checkpoint\.resume_commit"):
+            typed(player, "east", "checkpoint.skip_steps=5")
+        for change in ("optimizer.max_grad_norm=0.01", "checkpoint.resume_commit=6 checkpoint.skip_steps=5"):
+            for lab in ("north", "east", "south"):
+                typed(player, lab, change)
+        player.play_until(lambda: player.commits[6] == 2)
+        if not switches:  # the next cut keeps both
+            player.strike(Strike("west", 0, away_s=FOR_GOOD_S))
+        finish(player)
+        spec, run = next(reversed(player.world.runs.values()))
+    assert [spec.steering.sample_at(step) // SAMPLES for step in (12, 21)] == [17, 26]
+    record = next(decision.record for decision in run.decisions.values() if decision.record)
+    assert record.clip_factor == pytest.approx(0.01 / record.grad_norm, rel=1e-3) and record.clip_factor < 1
 
 
 def test_the_labs_keep_a_checkpoint_whose_export_awaits_consent_although_the_asker_is_away() -> None:

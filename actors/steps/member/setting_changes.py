@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from actors.run_events.settings import SettingsSteered
+from actors.run_events.settings import SettingsSteered, SpikeSkipped, SpikeTrained
 from actors.steps.consensus.membership_messages import ChangeSettings
 from actors.steps.member.leader import Leader
 from actors.steps.shared.effects import Steer
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message
-from actors.steps.shared.steering_rules import is_valid, remember
+from actors.steps.shared.steering_rules import is_valid, remember, spike_in
 from actors.steps.shared.step_state import StepContext
 from sharding.plan.steering import GO_BACK, described
 
@@ -47,16 +47,21 @@ class SettingChanges(Part):
         context = self._context
         decision = change.decision
         if context.setup.train.max_spike_rollbacks and not decision.losses:
-            for record in filter(None, (change.before.record, decision.record)):  # a process may begin with the first
-                remember(context, context.losses, record)
+            for known in filter(None, (change.before.record, decision.record)):  # a process may begin with the first
+                remember(context, context.losses, known)
             context.losses.forget_from(decision.step)
+        record = decision.record
+        if record is not None and record != change.before.record and (spike := spike_in(context, record)):
+            context.notify(SpikeTrained(record.step, *spike))
         if context.change_order is not None and not is_valid(context, context.change_order):
             context.change_order = None
         if decision.changes == change.before.changes or (steering := context.setup.steering) is None:
             return
         context.out.append(Steer(decision.changes))
         for one in decision.changes[len(change.before.changes) :]:
-            if one.signature and GO_BACK not in one.values:  # the rollback has its own event
+            if not one.signature:
+                context.notify(SpikeSkipped(one.step, one.skipped))
+            elif GO_BACK not in one.values or one.skipped:  # the rollback has its own event
                 context.notify(SettingsSteered(one.step, described(steering.resolved(one)), steering.total_steps))
 
     def shards_built(self) -> None:

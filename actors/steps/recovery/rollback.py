@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from actors.migrations.levels import LAST_LEVEL
-from actors.run_events.settings import ChosenCheckpointMissing, LossSpiked, SpikeTrained
+from actors.run_events.settings import ChosenCheckpointMissing, LossSpiked
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
@@ -29,9 +29,10 @@ from actors.steps.shared.stage_assignment import may_hold
 from actors.steps.shared.steering_rules import (
     changes_at,
     is_valid,
-    losses_before,
     may_skip,
+    ordered_change,
     samples_until,
+    spike_in,
 )
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.voter_choice import new_member, with_voters
@@ -318,20 +319,15 @@ def _snapshots(context: StepContext, stage: int, reports: Mapping[str, ReadyToCo
 
 def after_spike(context: StepContext, record: CommitRecord | None) -> Decision | None:
     """Return the decision that gives up the round with this record; None if it is to be committed."""
-    if record is None or record.loss is None or not context.setup.train.max_spike_rollbacks:
-        return None
-    losses = record.local_steps.losses if record.local_steps else [record.loss]
-    spike = losses_before(context, context.step).spike(losses, fine_tuning=bool(context.setup.model.pretrained_hash))
-    if spike is None:
+    if record is None or (spike := spike_in(context, record)) is None:
         return None
     checkpoint = _last_checkpoint(context)
     commit = context.step if checkpoint is None else checkpoint[1]
     rollback = _rollback_to(context, context.view.members, commit, checkpoint)
     if not (may_skip(context) and _is_allowed(context, rollback)):
-        context.notify(SpikeTrained(context.step, *spike))
         return None
     skip = Change(commit, skipped=samples_until(context, commit, record.commit))
-    context.notify(LossSpiked(context.step, *spike, commit, skip.skipped))
+    context.notify(LossSpiked(context.step, *spike))
     return replace(rollback, changes=(*rollback.changes, skip))
 
 
@@ -389,4 +385,4 @@ class OrderedRollback:
         if isinstance(result, NoRollback):
             context.timeouts.after(context.now, ("start",), context.setup.heartbeat_s, "")
             return result
-        return replace(result, changes=(*result.changes, Change(result.step, order.settings, order.signature)))
+        return replace(result, changes=(*result.changes, ordered_change(context, order, result.step)))

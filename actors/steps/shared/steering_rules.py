@@ -7,6 +7,8 @@ as often as `train.max_spike_rollbacks` allows.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import MAX_CHANGES, MAX_SETTINGS_BYTES, ChangeOrder
@@ -47,7 +49,7 @@ def owners_changes(decision: Decision) -> int:
 
 def may_skip(context: StepContext) -> bool:
     """Whether the run may skip samples once more."""
-    skips = len(context.decision.changes) - owners_changes(context.decision)
+    skips = sum(bool(change.skipped) for change in context.decision.changes)
     skips += len(context.setup.checkpoint.skips_before)
     return skips < context.setup.train.max_spike_rollbacks and not why_not_steerable(context)
 
@@ -59,6 +61,15 @@ def next_changes(context: StepContext) -> tuple[Change, ...]:
     if order is None or not is_valid(context, order) or context.setup.changes.commit_to_return_to(order) is not None:
         return known
     return (*known, Change(context.step, order.settings, order.signature))
+
+
+def ordered_change(context: StepContext, order: ChangeOrder, step: int) -> Change:
+    """Return the change that settles a valid order at a step. It skips samples only at the checkpoint that it names."""
+    change = Change(step, order.settings, order.signature)
+    steering = context.setup.steering
+    if steering is None or context.setup.changes.commit_to_return_to(order) != step:
+        return change
+    return replace(change, skipped=steering.ordered_skip(change.values))
 
 
 def changes_at(context: StepContext, commit: int) -> tuple[Change, ...]:
@@ -82,7 +93,9 @@ def changes_error(context: StepContext, decision: Decision) -> str:
         is_skip = new == Change(new.step, skipped=new.skipped) and 0 < new.skipped <= most_skipped(context, new.step)
         return "" if is_skip and may_skip(context) else "it skips samples that it may not"
     order = ChangeOrder(owners_changes(context.decision), new.settings, new.signature)
-    if not new.skipped and is_valid(context, order):
+    if is_valid(context, order):
+        if new.skipped != ordered_change(context, order, new.step).skipped:
+            return "it skips other samples than its order names"
         commit = context.setup.changes.commit_to_return_to(order)
         returns = decision.rollbacks != context.decision.rollbacks and decision.step in (commit, context.step)
         return "" if commit is None or returns else "it does not return to the checkpoint that the trustees have chosen"
@@ -124,6 +137,14 @@ def losses_before(context: StepContext, commit: int) -> LossHistory:
         _add(known, decision.record)
     first = max((one.step for one in decision.changes if one.step <= commit and MIX in one.values), default=0)
     return LossHistory(known.between(first, commit))
+
+
+def spike_in(context: StepContext, record: CommitRecord | None) -> tuple[float, float] | None:
+    """Return the loss of a round and the usual one, if the run watches for spikes and that is one."""
+    if record is None or record.loss is None or not context.setup.train.max_spike_rollbacks:
+        return None
+    losses = record.local_steps.losses if record.local_steps else [record.loss]
+    return losses_before(context, record.step).spike(losses, fine_tuning=bool(context.setup.model.pretrained_hash))
 
 
 def losses_after(context: StepContext, record: CommitRecord) -> bytes:

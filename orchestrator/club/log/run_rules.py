@@ -5,16 +5,34 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Annotated, Any, TypedDict
+
+from annotated_types import Interval
+from pydantic import TypeAdapter
 
 from actors.steps.consensus.membership_messages import MAX_CHANGES, MAX_SETTINGS_BYTES
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.changes import AllowScores, Intention, SetSettings
 from orchestrator.club.log.state import ClubState
-from sharding.plan.steering import GO_BACK, MIX, STEERABLE
+from orchestrator.data.fingerprint import has_same_corpora, mixed_fingerprint
+from sharding.plan.steering import GO_BACK, MIX, SKIP_STEPS, STEERABLE
 
 MAX_EVALUATORS = 64
 ALREADY_AGREED = "The trustees have agreed on this change already."
+OTHER_SOURCES = (
+    "While a club trains, data.mix can only give other weights to its sources, and has to name them all. For other "
+    "data, end the run with train.steps, and let `tessera host --continue` train on them."
+)
+MAX_STEPS = 1_000_000_000
+
+
+class _MixEntry(TypedDict):
+    source: str
+    weight: Annotated[float, Interval(gt=0, le=1e15)]
+    fingerprint: str
+
+
+_MIX = TypeAdapter(list[_MixEntry])
 
 
 def training_timeline(notice: Notice) -> int:
@@ -36,8 +54,10 @@ def why_not_set(state: ClubState, change: SetSettings) -> str:
         return problem
     keys = values_of(change).keys()
     is_known = keys <= set(STEERABLE) or commit_of(change) is not None
-    if not keys or len(change.settings.encode()) > MAX_SETTINGS_BYTES or MIX in keys or not is_known:
+    if not keys or len(change.settings.encode()) > MAX_SETTINGS_BYTES or not is_known:
         return "It names no settings that a club can change while it trains."
+    if MIX in keys and not _has_founding_sources(state, values_of(change)[MIX]):
+        return OTHER_SOURCES
     if not 0 <= change.follows <= len(state.settings):
         return "It follows on changes that the trustees have not agreed on."
     # Requests have no order among them, so an old one could undo the newer one that was meant to correct it.
@@ -78,10 +98,21 @@ def values_of(change: SetSettings) -> dict[str, Any]:
 
 
 def commit_of(change: SetSettings) -> int | None:
-    """Return the checkpoint to which a change sends the run back; None unless it does that, and nothing else."""
+    """Return the checkpoint to which a change sends the run back; None if it does anything but that and a skip."""
     values = values_of(change)
     commit = values.get(GO_BACK)
-    return commit if len(values) == 1 and type(commit) is int and commit >= 0 else None
+    are_counts = all(type(value) is int and 0 <= value <= MAX_STEPS for value in values.values())
+    return commit if values.keys() <= {GO_BACK, SKIP_STEPS} and are_counts else None
+
+
+def _has_founding_sources(state: ClubState, mix: object) -> bool:
+    """Whether a mix only gives other weights to the sources that the members have approved, and have copies of."""
+    try:
+        entries = _MIX.validate_python(mix, strict=True)
+    except ValueError:
+        return False
+    named = mixed_fingerprint([("", entry["fingerprint"]) for entry in entries])
+    return has_same_corpora(named, state.notice.data.fingerprint)
 
 
 def commits_to_return_to(state: ClubState, intentions: Iterable[Intention]) -> set[int]:

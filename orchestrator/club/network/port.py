@@ -128,7 +128,7 @@ async def _relay_state(training: Training, relay: str) -> str:
     port = split_optional_port(relay)[1]
     try:
         async with attached(relay, identity):
-            return f"Friends reach this machine through the relay at {relay}."
+            return f"The members reach this machine through the relay at {relay}."
     except (OSError, ValueError) as error:
         return (
             f"The relay at {relay} cannot be used yet ({described(error)}). Open TCP port {port} of that "

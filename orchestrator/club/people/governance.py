@@ -45,6 +45,7 @@ from orchestrator.club.migrations.requests import waiting_requests
 from orchestrator.club.switching.cut_text import later_cut_lines
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.standard_streams import can_ask
+from orchestrator.run.control.change_effects import described_return
 from orchestrator.run.participants.names import checked_person, person_group
 from orchestrator.telemetry.incidents.incident import names
 from sharding.plan.steering import described
@@ -148,8 +149,10 @@ def new_host_warning(state: ClubState) -> str:
 
 def run_change_lines(state: ClubState, change: log.SetSettings | log.AllowScores) -> list[str]:
     """Return what a change of the present run does, for people."""
-    if isinstance(change, log.SetSettings) and (commit := commit_of(change)) is not None:
-        return [f"The run goes back to the checkpoint of step {commit}. All later steps and checkpoints are given up."]
+    if isinstance(change, log.SetSettings) and commit_of(change) is not None:
+        return [
+            f"The run goes back to {described_return(values_of(change))}. All later steps and checkpoints are given up."
+        ]
     if isinstance(change, log.SetSettings):
         values = values_of(change)
         is_relative = any(str(value).startswith("+") for value in values.values())

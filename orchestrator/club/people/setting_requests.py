@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -22,8 +22,10 @@ from orchestrator.club.log.run_rules import change_of, commit_of, values_of, why
 from orchestrator.club.switching.cuts import approved_plan, can_load, is_possible
 from orchestrator.club.switching.going_back import leads_to_run
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.control.setting_orders import checked_settings
-from sharding.plan.steering import GO_BACK, MIX, Change, Steering, described, has_gone_back
+from orchestrator.data.config import MixedSource
+from orchestrator.run.control.change_effects import described_return
+from orchestrator.run.control.setting_orders import checked_settings, opened_mix
+from sharding.plan.steering import GO_BACK, MIX, SKIP_STEPS, Change, Mix, Steering, described, has_gone_back
 
 
 class SettingRequests:
@@ -82,7 +84,7 @@ class SettingRequests:
             if (commit := decided.values.get(GO_BACK)) is None:
                 lines.append(f"From step {decided.step}: {what}")
             elif has_gone_back(decided):
-                lines.append(f"The run went back to the checkpoint of step {commit}.")
+                lines.append(f"The run went back to {described_return(decided.values)}.")
             else:
                 lines.append(f"The run could not go back to the checkpoint of step {commit}, which was gone.")
         lines += (f"Agreed, from the next step on: {_described(change)}" for change in self._due())
@@ -95,7 +97,9 @@ class SettingRequests:
     def _of_earlier_cuts(self) -> list[str]:
         skips = self.config.checkpoint.skips_before
         lines = [f"From step {step}: {samples:,} samples are skipped" for step, samples in skips]
-        if self.log.state.applied_settings and (values := self.config.steering.history.values):
+        history = self.config.steering.history
+        values = history.values | ({MIX: history.mixes[-1][1]} if history.mixes else {})
+        if self.log.state.applied_settings and values:
             lines.append(f"Since an earlier cut: {described(values)}")
         return lines
 
@@ -123,8 +127,10 @@ class SettingRequests:
         return any(can_load(cut, self._club, manifest, state.charters) for cut in cuts)
 
     def _checked_return(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        if len(values) > 1:
-            raise ConfigError(f"Give {GO_BACK} alone. Settings that you change before or after it stay in force.")
+        if values.keys() - {GO_BACK, SKIP_STEPS}:
+            raise ConfigError(
+                f"Give {GO_BACK} alone, or with {SKIP_STEPS}. Other changes, before or after it, stay in force."
+            )
         commits = self.checkpoints()
         if values[GO_BACK] not in commits and approved_plan(self._club) is not None and values[GO_BACK] in self._kept():
             raise ConfigError(
@@ -138,7 +144,7 @@ class SettingRequests:
                 f"{self._run_id} has no checkpoint of step {values[GO_BACK]}, but of {', '.join(map(str, commits))}. "
                 f"`tessera set {self._run_id} checkpoint.resume_commit={commits[-1]}` goes back to the newest."
             )
-        return dict(values)
+        return {key: value for key, value in values.items() if value or key == GO_BACK}
 
     def checked(self, values: Mapping[str, Any]) -> SetSettings:
         """Return the change that gives the run these values, if it can train with them."""
@@ -146,15 +152,14 @@ class SettingRequests:
             raise ConfigError(f"{self._run_id} cannot be changed: that needs train.objective=next-token.")
         if self.step >= self.config.steering.after(self._decision.changes).total_steps:
             raise ConfigError(f"{self._run_id} has trained its last step. `tessera host --continue` trains on.")
-        if MIX in values:
-            raise ConfigError(
-                "data.mix cannot change while a club trains, since its members have the data in different places. "
-                "End the run with train.steps, and let `tessera host --continue` train on the new mix."
-            )
+        if SKIP_STEPS in values and GO_BACK not in values:
+            raise ConfigError(f"{SKIP_STEPS} needs {GO_BACK}=STEP, which names the checkpoint after which it skips.")
         if GO_BACK in values:
             settings = self._checked_return(values)
         else:
             settings = checked_settings(self.config, self.steering, self.step, len(self._decision.members), values)
+        if MIX in settings:
+            settings[MIX] = weighted_sources(self.config, settings[MIX])
         change = change_of(self.log.state, settings)
         if any(due.settings == change.settings for due in self._due()[-1:]):
             raise ConfigError(
@@ -190,8 +195,18 @@ class SettingRequests:
 
 
 def _described(change: SetSettings) -> str:
-    commit = commit_of(change)
-    return described(values_of(change)) if commit is None else f"going back to the checkpoint of step {commit}"
+    values = values_of(change)
+    return described(values) if commit_of(change) is None else f"going back to {described_return(values)}"
+
+
+def weighted_sources(config: RunConfig, sources: Sequence[MixedSource]) -> Mix:
+    """Return a mix without this member's folders. Each member finds its own copy of a source by the fingerprint."""
+    mix = [
+        {"source": entry["source"].rstrip("/").rpartition("/")[2], "weight": float(entry["weight"])}
+        | {"fingerprint": entry["fingerprint"]}
+        for entry in opened_mix(config, sources, lambda line: None)
+    ]
+    return sorted(mix, key=lambda entry: entry["fingerprint"])
 
 
 def _of_present_cut(notice: Notice, decision: Decision | None) -> Decision:

@@ -14,7 +14,8 @@ from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.changes import SetSettings
 from orchestrator.club.switching.rule import Saved
 from orchestrator.config.run_config import ConfigError, RunConfig
-from sharding.plan.steering import Change
+from orchestrator.run.checkpoints.carried_over import after_skips
+from sharding.plan.steering import MIX, Change
 
 
 def with_steering(saved: Saved | None, decision: Decision | None, notice: Notice) -> Saved | None:
@@ -24,26 +25,31 @@ def with_steering(saved: Saved | None, decision: Decision | None, notice: Notice
     decided_at = tuple(change.step + change.moved for change in decision.changes if change.signature)
     skips = {number: change for number, change in enumerate(decision.changes) if change.skipped}
     first_skipped: tuple[int, ...] = ()
-    if skips:
+    mix_starts: tuple[int, ...] = ()
+    if skips or any(MIX in change.values for change in decision.changes):
         steering = as_noticed(RunConfig(), notice).steering.after(decision.changes)
         first_skipped = tuple(map(steering.first_skipped, skips))
+        mixes = steering.history_at(decision.step).mixes[len(steering.history.mixes) :]
+        mix_starts = tuple(first for first, _ in mixes)
     return replace(
         saved,
         changes=len(decided_at),
         decided_at=decided_at,
         skips=tuple((change.step + change.moved, change.skipped) for change in skips.values()),
         first_skipped=first_skipped,
+        mix_starts=mix_starts,
         rollbacks=tuple(commit for _, commit in decision.rollbacks),
     )
 
 
-def steered_start(config: RunConfig, agreed: Sequence[SetSettings], saved: Saved) -> RunConfig:
+def steered_start(config: RunConfig, agreed: Sequence[SetSettings], saved: Saved, sample: int) -> RunConfig:
     """Return a run's config with the settings and skips with which the next run begins. Raises ConfigError.
 
     Args:
         config: of the run that is closed.
         agreed: the changes that the log has for that run.
         saved: the checkpoint with which the next run begins.
+        sample: the first one that its manifest has not trained on.
     """
     if saved.changes > len(agreed):
         raise ConfigError("this lab has yet to hear of a change of settings that the others have applied")
@@ -54,10 +60,18 @@ def steered_start(config: RunConfig, agreed: Sequence[SetSettings], saved: Saved
     # Those that the checkpoint has passed stay, since the trustees may go back before them.
     skipped = zip(saved.first_skipped, saved.skips, strict=False)
     ranges = [*steering.history.skips, *((first, first + samples) for first, (_, samples) in skipped)]
+    history = replace(steering.history_at(commit), skips=ranges)
+    if saved.is_return and (samples := steering.ordered_skip(steering.changes[-1].values)):
+        first = after_skips(sample, commit, history, config.checkpoint)
+        history = replace(history, skips=[*ranges, (first, first + samples)])
+        skips.append((commit, samples))
+    # A mix keeps its first sample, so that each source goes on where it was. One that came later begins here.
+    starts = (*(first for first, _ in steering.history.mixes), *saved.mix_starts)
+    mixes = [(min(first, sample), mix) for first, (_, mix) in zip(starts, history.mixes, strict=True)]
     checkpoint = replace(
         config.checkpoint,
         resume_manifest=saved.manifest,
-        resumed_changes=replace(steering.history_at(commit), skips=ranges).to_text(),
+        resumed_changes=replace(history, mixes=mixes).to_text(),
         resumed_skips=[number for skip in skips for number in skip],
     )
     return replace(config, layout=replace(config.layout, majority_cuts=True), checkpoint=checkpoint)

@@ -36,6 +36,10 @@ class Saved:
     """The commit to which each rollback of the present run has returned."""
     first_skipped: tuple[int, ...] = ()
     """The first sample that each of `skips` leaves out."""
+    mix_starts: tuple[int, ...] = ()
+    """The first sample of each mix of data that the present run has decided."""
+    is_return: bool = False
+    """Whether the switch to it settles the last of `changes`, with which the trustees send the training here."""
 
 
 @dataclass(frozen=True)
@@ -276,7 +280,7 @@ class SwitchRule:
         if cut is None or len(lacking) < self._quorum:  # only a lab with the manifest signs
             return None
         settled = replace(newest, changes=newest.changes + 1, decided_at=(*newest.decided_at, way.commit))
-        return cut, replace(settled, timeline=way.timeline, commit=way.commit, manifest=way.manifest)
+        return cut, replace(settled, timeline=way.timeline, commit=way.commit, manifest=way.manifest, is_return=True)
 
     def _going_back(
         self, now: float, roll: Roll, informed: Mapping[str, Presence], cut: int, checkpoint: Saved

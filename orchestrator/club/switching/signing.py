@@ -7,6 +7,10 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+from checkpoint.format.names import CheckpointId
+from checkpoint.load import load_manifest
+from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.changed_settings import next_sample
 from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import as_noticed
@@ -62,7 +66,10 @@ def has_old_folder(folder: Path, notice: Notice) -> bool:
 def _start_settings(state: ClubState, url: str, saved: Saved) -> dict[str, object]:
     """Return the settings with which a run continues a checkpoint of the run of a state, by their keys."""
     notice = state.notice
-    config = steered_start(as_noticed(RunConfig(), notice), state.run_settings, saved)
+    config = as_noticed(RunConfig(), notice)
+    manifest = load_manifest(Store.open(url), CheckpointId(saved.timeline, saved.commit))
+    sample = next_sample(manifest, config)
+    config = steered_start(config, state.run_settings, saved, sample)
     store = replace(config.checkpoint, url="", resume=url, resume_timeline=saved.timeline, resume_commit=saved.commit)
     # This chooses as a founder's site does, which takes the owner's key from its roster.
     with tempfile.TemporaryDirectory() as folder:
@@ -71,4 +78,7 @@ def _start_settings(state: ClubState, url: str, saved: Saved) -> dict[str, objec
         resumed = resolve_checkpoint(replace(config, checkpoint=store, mesh=mesh))
     if resumed.checkpoint.resume_manifest != saved.manifest:
         raise ConfigError(f"this lab has another manifest of step {saved.commit} than the others")
-    return {key: value for key, value in shared_settings_of(resumed).items() if key.startswith(OF_A_START)}
+    settings = {key: value for key, value in shared_settings_of(resumed).items() if key.startswith(OF_A_START)}
+    if any(first == sample for first, _ in config.steering.history.mixes):  # its other loss would look like a spike
+        settings["checkpoint.resumed_losses"] = []
+    return settings

@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from sharding.plan.steering import CHECKPOINT_INTERVAL, GO_BACK, MIX, Change, Mix, Steering, StepSettings, described
+from sharding.plan.steering import (
+    CHECKPOINT_INTERVAL,
+    GO_BACK,
+    MIX,
+    SKIP_STEPS,
+    Change,
+    Mix,
+    Steering,
+    StepSettings,
+    described,
+)
 
 RATE_FACTOR = 2.0
 """A learning rate that rises or falls by more than this factor is a large jump."""
@@ -34,7 +45,8 @@ def effect_of(before: Steering, change: Change, first_mix: Mix, first_interval: 
     """
     if (commit := change.values.get(GO_BACK)) is not None:
         lost = f"the {change.step - commit:,} steps since then are given up, with their checkpoints"
-        return Effect([f"The run goes back from step {change.step} to the checkpoint of step {commit}."], [lost])
+        back = f"The run goes back from step {change.step} to {described_return(change.values)}."
+        return Effect([back], [lost])
     after = before.after([*before.changes, change])
     lines = []
     jumps = []
@@ -42,8 +54,8 @@ def effect_of(before: Steering, change: Change, first_mix: Mix, first_interval: 
         if key == MIX:
             mixes = before.history_at(change.step).mixes
             old_mix = mixes[-1][1] if mixes else first_mix
-            lines.append(f"{key}: {_mix(old_mix)} -> {_mix(new)}")
-            if (kept := _shared_weight(old_mix, new)) < REST_SHARE:
+            lines.append(f"{key}: {_mix(old_mix) or 'as founded'} -> {_mix(new)}")
+            if old_mix and (kept := _shared_weight(old_mix, new)) < REST_SHARE:
                 jumps.append(f"{100 * (1 - kept):.0f} % of the training text is replaced")
             continue
         old = before.checkpoint_interval(first_interval) if key == CHECKPOINT_INTERVAL else _value(before.newest, key)
@@ -65,6 +77,13 @@ def effect_of(before: Steering, change: Change, first_mix: Mix, first_interval: 
     if new_rest < REST_SHARE * rest or after.total_steps >= SIZE_FACTOR * before.total_steps:
         jumps.append(f"the run ends after {new_rest:,} more steps, and not after {rest:,}")
     return Effect(lines, jumps)
+
+
+def described_return(values: Mapping[str, Any]) -> str:
+    """Return where an order to go back leads, for people."""
+    skipped = values.get(SKIP_STEPS, 0)
+    skip = f", and skips the samples of {skipped:,} {'step' if skipped == 1 else 'steps'} there" if skipped else ""
+    return f"the checkpoint of step {values[GO_BACK]}{skip}"
 
 
 def _later_jump(before: Steering, after: Steering, step: int) -> str:
@@ -99,7 +118,7 @@ def _value(settings: StepSettings, key: str) -> Any:
 
 
 def _mix(mix: Any) -> str:
-    return described({MIX: mix}).partition("=")[2]
+    return described({MIX: mix}).partition("=")[2] if mix else ""
 
 
 def _jump(old: float, new: float) -> str:

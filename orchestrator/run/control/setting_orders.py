@@ -31,6 +31,7 @@ from sharding.plan.steering import (
     GO_BACK,
     LAST_STEP,
     MIX,
+    SKIP_STEPS,
     SNAPSHOT_INTERVAL,
     STEERABLE,
     Change,
@@ -39,6 +40,7 @@ from sharding.plan.steering import (
     StepSettings,
 )
 
+_ORDERED = (*STEERABLE, GO_BACK, SKIP_STEPS)
 _RELATIVE = re.compile(r"now|\+[0-9](_?[0-9]){0,8}")
 _PLUS_IN_SECTION = re.compile(r":\s*['\"]?\+")
 
@@ -63,7 +65,7 @@ def given_values(arguments: Sequence[str], current: RunConfig | None = None) -> 
         text = text.strip(" \t'\"")
         if key in COUNTS_UPDATES and _RELATIVE.fullmatch(text):
             relative[key] = "+0" if text == "now" else f"+{int(text)}"
-        elif key in (*STEERABLE, GO_BACK) and text.startswith("+"):  # YAML would read it as the new value
+        elif key in _ORDERED and text.startswith("+"):  # YAML would read it as the new value
             if key in COUNTS_UPDATES:
                 raise ConfigError(f"{key} needs a whole number of steps after the plus, such as +5000.")
             raise ConfigError(f"{key} cannot be increased by a plus. Give its new value.")
@@ -74,7 +76,7 @@ def given_values(arguments: Sequence[str], current: RunConfig | None = None) -> 
     config = typed(given)
     if config.train.auto_steps:
         raise ConfigError("train.steps needs a number here, or +N for N more steps.")
-    if fixed := [key for key in given if key not in (*STEERABLE, GO_BACK)]:
+    if fixed := [key for key in given if key not in _ORDERED]:
         raise ConfigError(f"{fixed[0]} cannot change while a run trains. These can: {', '.join(STEERABLE)}.")
     values = {key: getattr(getattr(config, key.partition(".")[0]), key.partition(".")[2]) for key in given}
     return values | relative
@@ -89,14 +91,14 @@ def ordered_settings(
     """
     if status.not_steerable:
         raise ConfigError(f"Run {status.run_id} cannot be changed: {status.not_steerable}.")
-    if GO_BACK in values:
+    if GO_BACK in values or SKIP_STEPS in values:
         raise ConfigError(
             f"Only a club goes back while it trains. Stop run {status.run_id}, and start it once with {GO_BACK}."
         )
     members = len(status.votes) + len(status.non_voters)
     values = checked_settings(config, config.steering.after(status.changes), status.step, members, values)
     if MIX in values:
-        values[MIX] = _mix(config, values[MIX], say)
+        values[MIX] = opened_mix(config, values[MIX], say)
     settings = json.dumps(values, sort_keys=True)
     if len(settings.encode()) > MAX_SETTINGS_BYTES:
         raise ConfigError(f"A change can have {MAX_SETTINGS_BYTES:,} bytes. Use fewer sources, or shorter names.")
@@ -142,7 +144,8 @@ def _check(config: RunConfig, members: int, after: StepSettings) -> None:
         )
 
 
-def _mix(config: RunConfig, sources: Sequence[MixedSource], say: Callable[[str], None]) -> Mix:
+def opened_mix(config: RunConfig, sources: Sequence[MixedSource], say: Callable[[str], None]) -> Mix:
+    """Return the entries of a mix with their fingerprints, after reading each source here. Raises ValueError."""
     if not sources or any(one.source in ("", NO_CORPUS) for one in sources):
         raise ConfigError("data.mix needs its sources, as in 'data.mix=[{source: web, weight: 3}, {source: code}]'.")
     if shared_settings_of(config).get("data.source") != NO_CORPUS:  # otherwise only founders read the data

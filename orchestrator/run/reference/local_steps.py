@@ -96,11 +96,11 @@ class _Replica:
     def weights(self) -> Tensor:
         return parameters_to_vector(self._parameters).cpu()
 
-    def inner_step(self, lr: float, count: int, scale: float, stages: int) -> float:
+    def inner_step(self, lr: float, max_grad_norm: float, count: int, scale: float, stages: int) -> float:
         """Update with `scale` times the gradient, after `count` updates of the run. Return its norm."""
         gradients = [one.grad for one in self._parameters if one.grad is not None]
         norm = float(get_total_norm(gradients)) * scale
-        factor = scale * stage_clip_factor(norm, self._config.max_grad_norm, stages)
+        factor = scale * stage_clip_factor(norm, max_grad_norm, stages)
         for name, one in self._masters.by_name.items():
             one.grad = torch.zeros_like(one) if one.grad is None else one.grad * factor  # a buffer has none
             if "exp_avg_sq" in state_kinds(self._config, name, one.shape):
@@ -255,11 +255,12 @@ class ReplicatedModel:
                 self._end_calibrating_step()
             return 0.0
         count = self._codec_steps.updates_before(self._step)
+        limit = self._steering.at(self._step).optimizer.max_grad_norm
         squares = 0.0
         for number, stage in enumerate(self._stages):
             for name, counted in Counter(route[number] for route in self._routes).items():
                 scale = len(self._routes) / counted
-                squares += stage.replica(name).inner_step(lr, count, scale, len(self._stages)) ** 2 / scale
+                squares += stage.replica(name).inner_step(lr, limit, count, scale, len(self._stages)) ** 2 / scale
         if self._step == self._round.steps[-1]:
             self._end_round()
         return math.sqrt(squares)
@@ -349,7 +350,10 @@ class ReplicatedModel:
             if fresh[seat]:
                 updates = self._codec_steps.updates_before(step)
                 replica = self._stages[seat[0]].replica(seat[1])
-                replica.inner_step(self._steering.learning_rate(step), updates, size / fresh[seat], len(self._stages))
+                limit = self._steering.at(step).optimizer.max_grad_norm
+                replica.inner_step(
+                    self._steering.learning_rate(step), limit, updates, size / fresh[seat], len(self._stages)
+                )
                 counted[seat] += fresh.pop(seat)
 
         for step, routes, rows in zip(self._round.steps, self._round.routes, timings, strict=True):

@@ -170,7 +170,8 @@ def train_whole_model(
     steps = steps or CodecSteps()
     adapter_dropout = AdapterDropout(whole, dropout, train.seed)
     probe = AttentionProbe(train.attention_logit_every)
-    learner = WholeModel(whole, optimizer, updates, begin_step, expect, adapter_dropout, probe)
+    steering = steered.steering if steered else None
+    learner = WholeModel(whole, optimizer, updates, begin_step, expect, adapter_dropout, probe, steering)
     train_steps(learner, optimizer, train, tokens, on_step, steps, first, steered)
 
 
@@ -223,7 +224,9 @@ class WholeModel:
         expect: Callable[[torch.Tensor, Coding], None] = lambda labels, coding: None,
         dropout: AdapterDropout | None = None,
         probe: AttentionProbe | None = None,
+        steering: Steering | None = None,
     ) -> None:
+        self._steering = steering
         self._probe = probe or AttentionProbe()
         self._dropout = dropout or AdapterDropout(whole, 0.0, 0)
         self._step = 0
@@ -232,7 +235,7 @@ class WholeModel:
         self._expect = expect
         self._masters = MasterWeights(whole.named_parameters())
         self._updates = updates or build_whole_optimizer(self._masters.by_name, optimizer)
-        self._clip = optimizer.max_grad_norm or float("inf")
+        self._optimizer = optimizer
         self._has_modes = traits(optimizer).has_modes if optimizer.description else has_modes(self._updates)
 
     def begin_step(self, step: int) -> range:
@@ -261,7 +264,9 @@ class WholeModel:
         """End the step."""
         norm = 0.0
         if lr is not None:
-            norm = float(torch.nn.utils.clip_grad_norm_(self._masters.by_name.values(), self._clip, foreach=False))
+            settings = self._optimizer if self._steering is None else self._steering.at(self._step).optimizer
+            limit = settings.max_grad_norm or float("inf")
+            norm = float(torch.nn.utils.clip_grad_norm_(self._masters.by_name.values(), limit, foreach=False))
             set_learning_rate(self._updates, lr)
             self._updates.step()
             self._masters.publish()

@@ -35,7 +35,7 @@ from actors.run_events.participant import (
 )
 from actors.run_events.planning import RollbackProposed, RolledBack, ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished, RunStopping
-from actors.run_events.settings import SettingsSteered
+from actors.run_events.settings import SettingsSteered, SpikeSkipped, SpikeTrained
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.incidents.arrivals import Arrivals
 from orchestrator.telemetry.incidents.incident import Incident, Notice, about
@@ -59,6 +59,8 @@ _USUAL_AFTER_A_RETURN = ("CorpusMissing", "CorpusReadable", "CodecChecked")
 """The events that a club's members see only with `--verbose`."""
 MIN_PAUSE_S = 5.0
 """Shorter pauses are part of what caused them."""
+_DECIDED = tuple(one.__name__ for one in (SettingsSteered, SpikeSkipped, SpikeTrained))
+"""All participants report these events, so their number says nothing."""
 FOLLOWED: dict[str, type[RunEvent]] = {
     one.__name__: one
     for one in (
@@ -104,7 +106,7 @@ class Notices:
         key = _key(event)
         known = self._known.get(key)
         if known is not None and at - known.began < REPEAT_S:
-            is_decided = event.name == SettingsSteered.__name__  # all report it, so their number says nothing
+            is_decided = event.name in _DECIDED
             known.others += event.participant != known.participant and not (known.is_settled or is_decided)
             known.repeats += 1
             return

@@ -26,6 +26,7 @@ RUN = 7
 def training(monkeypatch):
     head = {"model.vocab_size": 100, "model.hidden_size": 10}
     notice = SimpleNamespace(in_training=1, first_timeline=RUN, settings=head, labs=None)
+    notice.data = SimpleNamespace(fingerprint="f" * 32)
     monkeypatch.setattr(ClubState, "notice", notice)
     return club()
 
@@ -51,7 +52,10 @@ def test_it_takes_a_majority_of_the_trustees_with_or_without_the_host(training, 
     [
         (change({"optimizer.lr": 0.1}, run=RUN - 1), "has ended"),
         (change({"model.num_layers": 2}), "no settings"),
-        (change({"data.mix": []}), "no settings"),
+        (change({"data.mix": []}), "only give other weights"),
+        (change({"data.mix": [{"source": "/etc", "weight": 1.0, "fingerprint": "ab"}]}), "only give other weights"),
+        (change({"checkpoint.skip_steps": 5}), "no settings"),
+        (change({"checkpoint.resume_commit": 3, "checkpoint.skip_steps": -1}), "no settings"),
         (SetSettings(RUN, "[", 0), "no settings"),
         (change({"optimizer.lr": 0.1}, follows=1), "have not agreed"),
         (AllowScores(RUN, "Bo", "grant", 0), "out of range"),
@@ -85,7 +89,7 @@ def test_trustees_are_warned_when_all_budgets_together_endanger_the_head(trainin
 def test_people_agree_on_a_change_while_no_job_runs(under_way, capsys):
     order(under_way)
     under_way.at("Ada")
-    assert "cannot change" in under_way.run(capsys, "set", "club", "data.mix=[{source: a}]", code=2)
+    assert "another tokenizer" in under_way.run(capsys, "set", "club", "data.mix=[{source: stdlib}]", code=2)
     mistake = re.search(r"code is (\S+)\.", under_way.run(capsys, "set", "club", "optimizer.lr=0.002"))[1]
     printed = under_way.run(capsys, "set", "club", "optimizer.lr=0.001")
     assert f"{mistake} is withdrawn" in printed and "It needs 1 more" in printed

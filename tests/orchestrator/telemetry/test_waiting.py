@@ -222,6 +222,7 @@ def test_a_club_hears_how_many_members_have_to_be_on_for_a_key_and_no_command():
     plain = TrusteesAwaited("ann", 7, "no answer from owner", members_off=1).sentence
     assert plain == "ann waits for 1 more of the members to be on, to unlock its part of the model"
     assert "no answer from bo" in TrusteesAwaited("ann", 7, "no answer from bo").sentence
+    assert TrusteesAwaited("ann", 7, "bo refuses", are_members=True).sentence.endswith("commit 7: bo refuses")
 
 
 def test_members_of_a_finished_run_have_not_left_it():

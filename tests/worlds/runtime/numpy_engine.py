@@ -232,7 +232,7 @@ class NumpyEngine:
         norm = float(np.linalg.norm(gradient))
         if not math.isfinite(norm):
             return norm
-        factor = stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.layout.stages)
+        factor = stage_clip_factor(norm, self.steering.at(step).optimizer.max_grad_norm, spec.layout.stages)
         self._update(gradient * factor, step)
         self._accumulated = np.zeros_like(gradient)
         self._open = 0
