@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import re
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -72,7 +72,12 @@ class Page:
 
 def pages_of(store: Store, config_hash: str) -> list[Page]:
     """Return the pages of a run, ordered by their first slots. Raises StoreError."""
-    names = filter(None, map(_PAGE.fullmatch, mailbox.listed(store, RECORDS)))
+    return pages_among(mailbox.listed(store, RECORDS), config_hash)
+
+
+def pages_among(paths: Iterable[str], config_hash: str) -> list[Page]:
+    """Return the same from a listing of the folder `RECORDS`."""
+    names = filter(None, map(_PAGE.fullmatch, paths))
     return [Page(name[0], int(name[2]), int(name[3])) for name in names if name[1] == config_hash]
 
 

@@ -1,4 +1,4 @@
-"""scripts/bench labs [--only predicted|queues|published|buses|sockets] [--trace FILE]"""
+"""scripts/bench labs [--only predicted|queues|history|published|buses|sockets] [--trace FILE]"""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ PARTS = {
         "switch_minutes",
         "queues_plan_error",
     ),
+    "history": ("history_opening_ratio",),
     "published": (),
     "buses": (),
     "sockets": ("labs_plan_error",),

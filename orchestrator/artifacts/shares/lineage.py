@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -10,6 +11,7 @@ from actors.steps.consensus.proof import ProvenDecision
 from checkpoint.format.names import CheckpointId
 from orchestrator.artifacts.shares.stored_runs import StoredRun, StoredRuns
 from orchestrator.artifacts.verification.contributions import Contribution, contributions, parameters_of
+from orchestrator.artifacts.verification.progress import Shown, not_shown
 from orchestrator.artifacts.verification.proven_run import follow
 from orchestrator.artifacts.verification.served_tokens import Members, Served, members_of, served_tokens
 from orchestrator.environment.output.ranges import Ranges
@@ -46,28 +48,34 @@ class Lineage:
 def newest_resume(runs: StoredRuns, run: StoredRun) -> StoredRun:
     """Return the latest run that trains on from this one, through any number of resumes; else itself."""
     parents = {one: runs.parent(one) for one in runs if one.trains}
+    children = defaultdict(list)
+    for child, parent in parents.items():
+        children[parent].append(child)
     later = [run]
     for parent in later:
-        later += [child for child, of in parents.items() if of is parent]
+        later += children[parent]
     trained = [run, *(one for one in later[1:] if one.has_steps)]
-    ends = [one for one in trained if all(parents[other] is not one for other in trained[1:])]
-    return max(ends, key=lambda one: one.order)
+    continued = {parents[one] for one in trained[1:]}
+    return max((one for one in trained if one not in continued), key=lambda one: one.order)
 
 
-def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | None = None) -> Lineage:
+def lineage_of(
+    runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | None = None, shown: Shown = not_shown
+) -> Lineage:
     """Follow the resumes back from a run, and add the runs that have served one of them. Raises LedgerError.
 
     checkpoint: of `last`, with which the model ends; None for all of its steps.
+    shown: wraps the decisions of each run.
     """
     lineage = Lineage()
     present = Ranges()
-    chain = list[StoredRun]()
+    chain = set[StoredRun]()
     run: StoredRun | None = last
     limit = None if checkpoint is None else checkpoint.commit
     end = max(last.reported_commit, last.resumed.commit if last.resumed else 0) if limit is None else limit
     while run is not None:
-        counted = _count(run, lineage, None if checkpoint is None else checkpoint.timeline, limit)
-        chain.append(run)
+        counted = _count(run, lineage, None if checkpoint is None else checkpoint.timeline, limit, shown)
+        chain.add(run)
         for first, final in counted.steps:
             for step in range(first, final + 1):
                 present.add(step)
@@ -96,7 +104,7 @@ def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | Non
             if other.trains:
                 lineage.left_out.append(other)
             else:
-                _count(other, lineage, None, None)
+                _count(other, lineage, None, None, shown)
     for path, why in runs.unreadable.items():
         lineage.missing.append(f"If run {path.parent.name} has worked for this model, that is not counted: {why}")
     return lineage
@@ -107,12 +115,13 @@ def _serves_same_pretrained(one: StoredRun, other: StoredRun) -> bool:
     return len(weights) == 2 and bool(weights[0]) and weights[0] == weights[1]
 
 
-def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | None) -> CountedRun:
+def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | None, shown: Shown) -> CountedRun:
     """Check a run and add it, with the steps that lead to commit `limit` of a timeline."""
     genesis = run.genesis
     genesis.check()
-    proven = follow(genesis, run)
-    members = members_of(genesis, run, proven)
+    decisions = shown(run)
+    proven = follow(genesis, decisions)
+    members = members_of(genesis, decisions, proven)
     served = served_tokens(run.folders, genesis, members)
     if proven.problem:
         lineage.problems.append(f"Run {genesis.run_id}: {proven.problem}, so nothing after it counts.")
@@ -125,7 +134,7 @@ def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | 
             f"The records of run {genesis.run_id} are those of a site that has joined later, and prove no owner."
         )
     if timeline is not None and proven.rollbacks:
-        proven = follow(genesis, _Timeline(run, timeline - run.first_timeline))
+        proven = follow(genesis, _Timeline(decisions, timeline - run.first_timeline))
     steps = Ranges()
     for decision in proven.commits.values():
         record = decision.record if decision.has_details else None  # a guest of a large run does not learn who counted
@@ -142,7 +151,7 @@ def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | 
 class _Timeline:
     """The decisions of a run before it had more rollbacks than these. A later run may resume from what it gave up."""
 
-    run: StoredRun
+    run: Iterable[ProvenDecision]
     rollbacks: int
 
     def __iter__(self) -> Iterator[ProvenDecision]:

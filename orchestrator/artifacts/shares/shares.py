@@ -20,6 +20,7 @@ from orchestrator.artifacts.shares.payees import Payees, read_payees
 from orchestrator.artifacts.shares.period import Counted, read_counted, save_statement
 from orchestrator.artifacts.shares.statement import Statement
 from orchestrator.artifacts.shares.stored_runs import StoredRun, StoredRuns
+from orchestrator.artifacts.verification.progress import reading_progress
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.ledger.genesis import LedgerError
 from orchestrator.telemetry.ledger.ledger_file import NAME
@@ -61,7 +62,8 @@ def show_shares(
         run, checkpoint = _find(runs, places)
         if later and checkpoint is None and run.trains:
             run = newest_resume(runs, run)
-        lineage = lineage_of(runs, run, checkpoint)
+        with reading_progress(console) as shown:
+            lineage = lineage_of(runs, run, checkpoint, shown)
         stated = [(one.stored, rule) for one in lineage.runs if (rule := stated_rule(one)) is not None]
         deciding, rule = max(stated, key=lambda pair: pair[0].order, default=(run, SharesConfig()))
         before = read_counted(since, lineage.runs) if since else Counted()

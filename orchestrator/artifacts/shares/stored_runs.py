@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import json
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -58,7 +60,11 @@ class StoredRun:
 
     def setting(self, section: str, name: str, default: Any = None) -> Any:
         """Return one of those that its participants have signed."""
-        return as_hashed(self.genesis.settings).get(section, {}).get(name, default)
+        return self._settings.get(section, {}).get(name, default)
+
+    @cached_property
+    def _settings(self) -> Mapping[str, Any]:
+        return as_hashed(self.genesis.settings)
 
     @property
     def trains(self) -> bool:
@@ -165,6 +171,9 @@ class StoredRuns:
 
     def __init__(self) -> None:
         self._runs: dict[RunIdentity, StoredRun] = {}
+        self._by_path: dict[Path, StoredRun] = {}
+        self._by_timeline: list[StoredRun] = []
+        """All runs, sorted when `writer` needs them."""
         self._searched: set[Path] = set()
         self.unreadable: dict[Path, str] = {}
         """Ledgers that a search has found -> what is wrong."""
@@ -175,12 +184,15 @@ class StoredRuns:
     def add(self, folder: Path, name: str = NAME) -> StoredRun:
         """Add a ledger, and return its run. Raises LedgerError."""
         path = folder.resolve() / name
-        if known := next((run for run in self if path in run.ledgers), None):
+        if known := self._by_path.get(path):
             return known
         ledger = Ledger(folder, name)
         run = self._runs.setdefault(RunIdentity.of(ledger.genesis), StoredRun())
         run.ledgers[path] = ledger
-        vars(run).pop("genesis", None)
+        self._by_path[path] = run
+        self._by_timeline = []
+        for cached in ("genesis", "_settings"):
+            vars(run).pop(cached, None)
         return run
 
     def search(self, folders: Iterable[Path]) -> int:
@@ -243,7 +255,7 @@ class StoredRuns:
             is_near = one.folders == child.folders or "" != one.store("url") == child.store("resume")
             return is_near and one.order <= child.order
 
-        def rank(one: StoredRun) -> tuple[object, ...]:
+        def rank(one: StoredRun) -> tuple[bool, bool, bool, int, tuple[float, float, int]]:
             # The runs of one training run follow each other by their timelines, whatever their reports say.
             is_earlier = child is None or is_same_training(one) or one.order <= child.order
             return (
@@ -254,4 +266,18 @@ class StoredRuns:
                 one.order,
             )
 
-        return max(filter(fits, self), key=rank, default=None)
+        # Labs have a run for each switch, so the search begins at the checkpoint, and ends when none can rank higher.
+        ideal = bool(saved_hash), child is not None, True
+        best = None
+        for one in self._up_to(checkpoint.timeline):
+            if best is not None and one.first_timeline < best.first_timeline and rank(best)[:3] == ideal:
+                break
+            if fits(one) and (best is None or rank(one) >= rank(best)):
+                best = one
+        return best
+
+    def _up_to(self, timeline: int) -> Iterator[StoredRun]:
+        """Yield the runs that have begun with a timeline or before it, the newest first."""
+        key = attrgetter("first_timeline")
+        runs = self._by_timeline = self._by_timeline or sorted(self, key=key)
+        return (runs[place] for place in reversed(range(bisect_right(runs, timeline, key=key))))

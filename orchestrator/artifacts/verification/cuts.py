@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
@@ -15,6 +15,7 @@ from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.timeline import timeline_of
 from orchestrator.artifacts.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.artifacts.verification.coverage import Coverage
+from orchestrator.artifacts.verification.progress import Shown, not_shown
 from orchestrator.artifacts.verification.proven_run import ProvenRun, follow
 from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.ledger.cuts import (
@@ -67,7 +68,7 @@ class ProvenTraining:
         genesis: Genesis,
         decisions: Iterable[ProvenDecision],
         run: ProvenRun,
-        shown: Callable[[Ledger], Iterable[ProvenDecision]] = lambda ledger: ledger,
+        shown: Shown = not_shown,
     ) -> None:
         self._parts = [_Part(genesis, decisions, run, None)]
         ledgers = {}

@@ -1,4 +1,4 @@
-"""Shows in a terminal how far `tessera verify` has read. A run of a million steps takes hours."""
+"""Shows in a terminal how far `tessera verify` or `tessera shares` has read. A run of a million steps takes hours."""
 
 from __future__ import annotations
 
@@ -13,6 +13,13 @@ from rich.progress import Progress, SpinnerColumn, TaskID, TextColumn, TimeElaps
 from actors.steps.consensus.proof import ProvenDecision
 
 Decisions = Iterable[ProvenDecision]
+Shown = Callable[[Decisions], Decisions]
+"""Wraps decisions, to show how far they are read."""
+
+
+def not_shown(decisions: Decisions) -> Decisions:
+    """Implement `Shown` without a terminal."""
+    return decisions
 
 
 @dataclass
@@ -33,11 +40,11 @@ class _ShownDecisions:
 
 
 @contextlib.contextmanager
-def reading_progress(console: Console) -> Iterator[Callable[[Decisions], Decisions]]:
+def reading_progress(console: Console) -> Iterator[Shown]:
     """Yield a function that wraps decisions, so that one line names the step that is being read."""
     columns = SpinnerColumn(), TextColumn("{task.description}"), TimeElapsedColumn()
     if not console.is_terminal:
-        yield lambda decisions: decisions
+        yield not_shown
         return
     with Progress(*columns, console=console, transient=True, redirect_stdout=False) as progress:
         yield partial(_ShownDecisions, progress, progress.add_task("Reading the decisions", total=None))

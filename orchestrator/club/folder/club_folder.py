@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+from collections import defaultdict
 from contextlib import closing
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from actors.club.decision_archive import pages_of, publish
+from actors.club.decision_archive import pages_among, publish
 from actors.interface.serve_config import ServeConfig
 from actors.participant.storage.state_dir import KEPT, NOTICE, joined_folders
 from checkpoint.format.errors import CheckpointError
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.verification.progress import Shown, not_shown
 from orchestrator.club.folder.first_entry import EarlierClub
 from orchestrator.club.folder.host_record import is_stray
-from orchestrator.club.folder.missed_records import MissedDecisions, SharedTallies, begun_genesis
+from orchestrator.club.folder.missed_records import MissedDecisions, SharedTallies, begun_genesis, files_by_run
 from orchestrator.club.folder.version_results import checkpoint_of, with_losses
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.versions import Version, version_of
@@ -130,7 +132,7 @@ class ClubFolder:
             raise ConfigError(f"Version {number} of {self.notice.run_id} is not finished: it is {version.state}.")
         return f"{self.url}/{version.checkpoint}"
 
-    def records(self) -> dict[int, Path]:
+    def records(self, shown: Shown = not_shown) -> dict[int, Path]:
         """Complete a ledger for each run from the store, and return their folders by the runs' first timelines.
 
         So a member has everybody's credit also if she has missed a whole version, or has lost her reports.
@@ -139,25 +141,30 @@ class ClubFolder:
         publish(self.folder / self.folder.name, store)
         folders = {}
         owners = {one.owner for one in self.notice.charters}
-        runs = [one for one in StoredRuns(store).named(self.notice.run_id) if str(one.owner) in owners]
-        for config_hash, run in {one.genesis.config_hash: one for one in runs}.items():
-            if not pages_of(store, config_hash):  # its start has failed
+        runs = defaultdict(list)
+        for run in StoredRuns(store).named(self.notice.run_id):
+            if str(run.owner) in owners:
+                runs[run.genesis.config_hash].append(run)
+        files = files_by_run(store)
+        for config_hash, proposed in runs.items():
+            listed = files.get(config_hash, [])
+            if not pages_among(listed, config_hash):  # its start has failed
                 continue
-            genesis = begun_genesis(store, [one.genesis for one in runs if one.genesis.config_hash == config_hash])
-            folder = folders[run.checkpoint.first_timeline] = self.folder / REBUILT / config_hash
-            if not (folder / NAME).exists() or Ledger(folder).genesis.view != genesis.view:
+            genesis = begun_genesis(store, [one.genesis for one in proposed])
+            folder = folders[proposed[-1].checkpoint.first_timeline] = self.folder / REBUILT / config_hash
+            if not (folder / NAME).exists() or Ledger(folder, is_own=True).genesis.view != genesis.view:
                 folder.mkdir(parents=True, exist_ok=True)
                 with closing(LedgerFile(folder)) as file:
                     file.begin(genesis)
-            with closing(MissedDecisions(folder, store)) as missed:
-                missed.fetch(newest=True)
-            SharedTallies(folder, store, RunIdentity.of(genesis)).fetch(again=False)
+            with closing(MissedDecisions(folder, store, shown)) as missed:
+                missed.fetch(newest=True, listed=listed)
+            SharedTallies(folder, store, RunIdentity.of(genesis)).fetch(again=False, listed=listed)
         return folders
 
-    def training_records(self, number: int) -> Path:
+    def training_records(self, number: int, shown: Shown = not_shown) -> Path:
         """Return the folder of `records` that has the training run of a version. Raises ConfigError."""
         version = self.version(number)
-        folders = self.records()
+        folders = self.records(shown)
         last = checkpoint_of(version).timeline if version.checkpoint else version.first_timeline
         own = [timeline for timeline in folders if version.first_timeline <= timeline <= last]
         if not own:

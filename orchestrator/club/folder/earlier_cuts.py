@@ -7,13 +7,14 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
-from actors.club.decision_archive import pages_of
+from actors.club.decision_archive import pages_among
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.club.folder.missed_records import LOOK_S, MissedDecisions
+from orchestrator.club.folder.missed_records import LOOK_S, MissedDecisions, files_by_run
 from orchestrator.telemetry.ledger.cuts import begins_training, cut_folder, earlier_runs, first_commit, first_timeline
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
 from orchestrator.telemetry.ledger.ledger_file import NAME, Ledger, LedgerFile
@@ -59,33 +60,36 @@ class EarlierCuts:
         is_whole = True
         later = self._genesis
         stored = [run.genesis for run in self._runs.named(later.run_id)]
+        files = files_by_run(self._store)
         for genesis, _ in earlier_runs(self._genesis, stored):
             folder = cut_folder(self._report, genesis)
             if not (folder / WHOLE).exists():
-                has_added |= self._complete(folder, genesis, later)
+                has_added |= self._complete(folder, genesis, later, files.get(genesis.config_hash, []))
                 is_whole &= (folder / WHOLE).exists()
             later = genesis
         self._is_whole = is_whole and begins_training(later)
         if has_added:
             self._take(())
 
-    def _complete(self, folder: Path, genesis: Genesis, later: Genesis) -> bool:
+    def _complete(self, folder: Path, genesis: Genesis, later: Genesis, listed: Sequence[str]) -> bool:
         """Fetch the decisions of a run, and mark it if they reach the checkpoint of the `later` one."""
-        if not pages_of(self._store, genesis.config_hash) and not (folder / NAME).exists():
+        if not pages_among(listed, genesis.config_hash) and not (folder / NAME).exists():
             return False
         if not (folder / NAME).exists():
             folder.mkdir(parents=True, exist_ok=True)
             with closing(LedgerFile(folder)) as file:
                 file.begin(genesis)
         with closing(MissedDecisions(folder, self._store)) as missed:
-            added = missed.fetch(newest=True)
+            added = missed.fetch(newest=True, listed=listed)
         # After a rollback, the step that counts may be a later decision than the first one that has reached it.
         rollbacks = (later.settings["checkpoint"].get("resume_timeline") or 0) - first_timeline(genesis)
-        slots = 0
-        for proven in Ledger(folder):
-            decision = proven.decision
-            slots += decision.slot > 0
-            if decision.slot == slots and decision.step >= first_commit(later) and len(decision.rollbacks) >= rollbacks:
-                (folder / WHOLE).touch()
-                break
+        ledger = Ledger(folder, is_own=True)
+        gapless = ledger.gapless_slots
+        # The last decision has reached it, unless the trustees have gone back.
+        candidates = chain(
+            ledger.select(lambda slot: 0 < slot == gapless), ledger.select(lambda slot: 0 < slot < gapless)
+        )
+        decisions = (proven.decision for proven in candidates)
+        if any(one.step >= first_commit(later) and len(one.rollbacks) >= rollbacks for one in decisions):
+            (folder / WHOLE).touch()
         return bool(added)

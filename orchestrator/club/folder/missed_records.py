@@ -6,12 +6,13 @@ import contextlib
 import logging
 import math
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
-from actors.club.decision_archive import RECORDS, Page, pages_of
+from actors.club.decision_archive import RECORDS, Page, pages_among, pages_of
 from actors.interface.tallies import Tally, TallyBook
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import UNREADABLE
@@ -20,6 +21,7 @@ from checkpoint.sealing import mailbox
 from checkpoint.storage.retry import RetryPolicy
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.artifacts.verification.progress import Shown, not_shown
 from orchestrator.artifacts.verification.proven_run import DecisionChain, follow, proofs_of
 from orchestrator.artifacts.verification.served_tokens import members_of, why_invalid
 from orchestrator.config.run_config import RunConfig
@@ -40,6 +42,14 @@ TALLIES_S = 900.0
 FILE_TALLIES = 16
 """This many full tallies fit into one file of the store."""
 OF_OTHERS = "serving.others.jsonl"
+
+
+def files_by_run(store: Store) -> dict[str, list[str]]:
+    """Return the paths of all pages and serving records, by the hash of their run's settings. Raises StoreError."""
+    found = defaultdict(list)
+    for path in mailbox.listed(store, RECORDS):
+        found[path.partition("-")[2].partition("-")[0]].append(path)
+    return dict(found)
 
 
 def begun_genesis(store: Store, proposed: Sequence[Genesis]) -> Genesis:
@@ -63,21 +73,26 @@ class MissedDecisions:
     Its methods raise OSError, StoreError and LedgerError.
     """
 
-    def __init__(self, folder: Path, store: Store) -> None:
+    def __init__(self, folder: Path, store: Store, shown: Shown = not_shown) -> None:
+        self._shown = shown
         self._folder = folder
         self._store = store
-        self.genesis = Ledger(folder).genesis
+        self.genesis = Ledger(folder, is_own=True).genesis
         self._file = LedgerFile(folder, resume=True)
         self._tried: object = None
         """The gaps and pages with which the last look has found nothing."""
 
-    def fetch(self, *, newest: bool) -> list[int]:
-        """Return the slots that were added. Without `newest`, those after the last one are left to the poll."""
-        pages = pages_of(self._store, self.genesis.config_hash)
+    def fetch(self, *, newest: bool, listed: Sequence[str] | None = None) -> list[int]:
+        """Return the slots that were added. Without `newest`, those after the last one are left to the poll.
+
+        `listed` has the run's files in the store, if the caller knows them.
+        """
+        paths = mailbox.listed(self._store, RECORDS) if listed is None else listed
+        pages = pages_among(paths, self.genesis.config_hash)
         added = list[int]()
         founding = self._founding()
         while (gaps := self._gaps(pages, newest)) and (gaps, founding) != self._tried:
-            ledger = Ledger(self._folder)
+            ledger = Ledger(self._folder, is_own=True)
             before = {first - 1 for first, _, _ in gaps}
             views = {one.decision.slot: one.decision.view for one in ledger.select(before.__contains__)}
             for first, last, overlapping in gaps:
@@ -104,7 +119,7 @@ class MissedDecisions:
 
     def _proven(self, chain: DecisionChain, last: float, pages: Sequence[Page]) -> Iterator[ProvenDecision]:
         for page in pages:
-            for proven in page.read(self._store) if page.last > chain.slot else ():
+            for proven in self._shown(page.read(self._store)) if page.last > chain.slot else ():
                 decision = proven.decision
                 try:
                     is_proven = decision.slot <= last and decision.has_details and not chain.follow(proven)
@@ -138,10 +153,11 @@ class SharedTallies:
         """Files with a record that was not valid. Its signer may be in a decision that has yet to arrive."""
         self._stored = TallyBook()
 
-    def fetch(self, *, again: bool) -> None:
-        """Add the valid records of new files to the folder, and `again` those of the doubted files."""
+    def fetch(self, *, again: bool, listed: Sequence[str] | None = None) -> None:
+        """Add the valid records of new files, and `again` those of the doubted files. `listed` is as for decisions."""
         skipped = self._read - self._doubted if again else self._read
-        if not (paths := mailbox.listed(self._store, RECORDS, self._prefix, skipped)):
+        listed = mailbox.listed(self._store, RECORDS, self._prefix) if listed is None else listed
+        if not (paths := [one for one in listed if one.startswith(f"{RECORDS}/{self._prefix}") and one not in skipped]):
             return
         ledger = Ledger(self._folder)
         members = members_of(ledger.genesis, ledger, follow(ledger.genesis, ledger))

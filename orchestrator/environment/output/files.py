@@ -6,7 +6,9 @@ import contextlib
 import json
 import math
 import os
+import zlib
 from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from checkpoint.storage.atomic_file import atomic_write, fsync_handle
 
 MAX_PENDING_BYTES = 16 << 20
 """Memory for lines of a journal while its disk is full. Later lines are left out; the totals still count them."""
+_CHECKED_BYTES = 4096
 
 
 def plain(value: Any) -> Any:
@@ -97,9 +100,14 @@ class Journal:
         self.flush()
         fsync_handle(self._descriptor, self.path.parent)
 
+    @property
+    def has_news(self) -> bool:
+        """Whether the file goes on beyond `known`. Raises OSError."""
+        return os.fstat(self._descriptor).st_size != self.known
+
     def news(self) -> Iterator[dict[str, Any]]:
         """Yield the lines from the first one on that another process has written since the last call."""
-        if os.fstat(self._descriptor).st_size == self.known:
+        if not self.has_news:
             return
         for _, end, line in placed_lines(self.path, self.known):
             yield line
@@ -125,8 +133,28 @@ def _free_name(path: Path) -> Path:
     return other
 
 
-def placed_lines(path: Path, start: int = 0) -> Iterator[tuple[int, int, dict[str, Any]]]:
-    """Yield the lines of a journal from the offset `start` on, each with the offsets of its beginning and its end.
+@dataclass(frozen=True)
+class JournalPrefix:
+    """The beginning of a journal up to some line. A cache names it, to notice that the journal was replaced or cut."""
+
+    end: int = 0
+    checksum: int = 0
+    """The CRC of its last bytes."""
+
+    @staticmethod
+    def of(path: Path, end: int) -> JournalPrefix:
+        """Return that of a file. Raises OSError."""
+        with path.open("rb", buffering=0) as file:
+            start = file.seek(max(0, end - _CHECKED_BYTES))
+            return JournalPrefix(end, zlib.crc32(file.read(end - start)))
+
+    def is_of(self, path: Path) -> bool:
+        """Whether a file still begins so. Raises OSError."""
+        return 0 <= self.end <= path.stat().st_size and self == JournalPrefix.of(path, self.end)
+
+
+def placed_lines(path: Path, start: int = 0, stop: float = math.inf) -> Iterator[tuple[int, int, dict[str, Any]]]:
+    """Yield the lines of a journal between two offsets, each with the offsets of its beginning and its end.
 
     Lines that are incomplete or damaged are left out. A file that does not exist has none.
     """
@@ -137,6 +165,8 @@ def placed_lines(path: Path, start: int = 0) -> Iterator[tuple[int, int, dict[st
         for text in file:
             start = end
             end = end + len(text)
+            if start >= stop:
+                return
             line = None
             with contextlib.suppress(ValueError, RecursionError):
                 line = json.loads(text)

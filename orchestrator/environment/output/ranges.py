@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Iterable
 
 
 class Ranges:
@@ -11,6 +12,13 @@ class Ranges:
     def __init__(self) -> None:
         self._edges: list[int] = []
         """The first number of each range and the one after its last, in turn."""
+
+    @staticmethod
+    def of(ranges: Iterable[tuple[int, int]]) -> Ranges:
+        """Return the set for what `ranges` has returned."""
+        numbers = Ranges()
+        numbers._edges = [edge for first, last in ranges for edge in (first, last + 1)]
+        return numbers
 
     def __contains__(self, number: int) -> bool:
         return bisect_right(self._edges, number) % 2 == 1

@@ -13,7 +13,7 @@ from typing import Any
 
 from actors.transport.security.identity import Owner
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.ledger.ledger_file import FORMAT
+from orchestrator.telemetry.ledger.ledger_index import FORMAT
 
 
 @dataclass(frozen=True)

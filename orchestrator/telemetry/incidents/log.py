@@ -274,6 +274,16 @@ class IncidentLog:
             self._take(at, item)
 
     @property
+    def history(self) -> RunHistory:
+        """The incidents so far."""
+        return self._history
+
+    @property
+    def waiting_events(self) -> list[Event]:
+        """Those that are part of no incident yet."""
+        return [item for _, _, item in sorted(self._waiting) if isinstance(item, Event)]
+
+    @property
     def dropped(self) -> int:
         """Number of old incidents that are not kept."""
         return self._history.dropped

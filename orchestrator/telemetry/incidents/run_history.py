@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import statistics
 from collections import deque
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from actors.steps.consensus.commit_record import CommitRecord
@@ -105,6 +106,12 @@ class RunHistory:
         self.dropped += len(self.incidents) == MAX_INCIDENTS
         self.incidents.append(incident)
         self._untold.append(incident)
+
+    def add_past(self, incidents: Iterable[Incident], dropped: int) -> None:
+        """Put the settled incidents of an earlier process before the others."""
+        joined = [*incidents, *self.incidents]
+        self.incidents = deque(joined, maxlen=MAX_INCIDENTS)
+        self.dropped += dropped + len(joined) - len(self.incidents)
 
     def news(self, now: float) -> list[Incident]:
         """Return the incidents that a user should read now."""

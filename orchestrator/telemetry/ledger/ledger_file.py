@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -9,21 +10,25 @@ from pathlib import Path
 from typing import Any
 
 from actors.steps.consensus.proof import ProvenDecision
-from orchestrator.environment.output.files import Journal, placed_lines
+from orchestrator.environment.output.files import Journal
 from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.ledger.decision_lines import LineReader, LineWriter
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
+from orchestrator.telemetry.ledger.ledger_index import (
+    FIRST_FORMAT,
+    FORMAT,
+    JOINED_FORMAT,
+    ROUNDS_FORMAT,
+    STRETCH_BYTES,
+    LedgerIndex,
+    Stretch,
+    continues_run,
+    is_joined,
+    slot_of,
+)
 from orchestrator.telemetry.ledger.serving_file import RunIdentity
 
 NAME = "decisions.jsonl"
-FORMAT = 5
-"""Version of the file. Each change of `Decision` needs a new one, as signatures are about all of its fields. The
-genesis of a site that has joined later is marked `joined`: it names no participants, and decisions may be missing."""
-
-# These have whole decisions: of a plain run, of one with local steps, and of a site that has joined later.
-FIRST_FORMAT = 2
-ROUNDS_FORMAT = 3
-JOINED_FORMAT = 4
 
 
 class LedgerFile:
@@ -42,6 +47,13 @@ class LedgerFile:
         self._lines = LineWriter()
         self._has_failed = False
         self._journal = Journal(folder, resume=resume, name=NAME)
+        self._indexed = 0
+        """The size of the file when its index was last brought up to date."""
+        with contextlib.suppress(OSError):  # `slots` then reads the file, or raises that error
+            index = LedgerIndex.kept(self._journal.path)
+            self._slots = Ranges.of(index.slots)
+            self._beginning = index.beginning if index.beginning and "genesis" in index.beginning else {}
+            self._journal.known = self._indexed = index.prefix.end
 
     def slots(self) -> Ranges:
         """Return the slots in the file, also those of other writers, such as a participant whose driver has slept."""
@@ -69,7 +81,7 @@ class LedgerFile:
         line = {"format": FORMAT, **({} if genesis.is_known else {"joined": True}), "genesis": genesis.to_dict()}
         before = self._beginning
         if (self._resumes or not genesis.is_known) and _run_of(before) == RunIdentity.of(genesis):
-            if before["format"] == FORMAT and not (genesis.is_known and _is_joined(before)):
+            if before["format"] == FORMAT and not (genesis.is_known and is_joined(before)):
                 return
             line["continues"] = True
         self._take_beginning(line)
@@ -97,6 +109,8 @@ class LedgerFile:
     def sync(self) -> None:
         """Make all lines outlast a power cut. Raises OSError."""
         self._journal.sync()
+        if self._journal.known > self._indexed + STRETCH_BYTES:
+            self._indexed = LedgerIndex.kept(self._journal.path).prefix.end
 
     def close(self) -> None:
         """Close the file."""
@@ -108,15 +122,17 @@ class Ledger:
 
     The lines are mostly in order, so the stretches that are in order are merged, and nothing is sorted in memory.
     Raises LedgerError, also while it is iterated.
+
+    Args:
+        folder: of the report.
+        name: of the file.
+        is_own: whether this site writes it, and so can go by the index beside it.
     """
 
-    def __init__(self, folder: Path, name: str = NAME) -> None:
+    def __init__(self, folder: Path, name: str = NAME, *, is_own: bool = False) -> None:
         self._path = folder / name
-        self._stretches: list[tuple[int, int, int]] = []
-        """First slot, and offsets of the beginning and the end."""
-        self._rosters: dict[str, int] = {}
-        """See `LineReader`."""
-        first = self._find_stretches()
+        self._index = LedgerIndex.kept(self._path) if is_own else LedgerIndex.scanned(self._path)
+        first = self._index.beginning
         if first is None:
             raise LedgerError(
                 f"{folder} has no {NAME}, which has the signatures of the run's participants. The first release and "
@@ -132,47 +148,32 @@ class Ledger:
                 f"{self._path} has format {found}, and this Tessera reads format {FIRST_FORMAT} to {FORMAT}. Use the "
                 "version that has trained the run."
             )
-        self.genesis = Genesis.from_dict(first["genesis"], joined=_is_joined(first))
+        self.genesis = Genesis.from_dict(first["genesis"], joined=is_joined(first))
 
-    def _find_stretches(self) -> dict[str, Any] | None:
-        """Return the last genesis, or the first line if there is none."""
-        first = None
-        newest = 0
-        for start, end, line in placed_lines(self._path):
-            if "genesis" in line:
-                first = line
-                self._stretches = self._stretches if continues_run(line) else []
-                continue
-            first = first or line
-            slot = _slot(line)
-            if isinstance(roster := line.get("roster"), str):
-                self._rosters.setdefault(roster, start)
-            if self._stretches and self._stretches[-1][2] == start and slot >= newest:
-                self._stretches[-1] = (*self._stretches[-1][:2], end)
-            else:
-                self._stretches.append((slot, start, end))
-            newest = slot
-        return first
+    @property
+    def gapless_slots(self) -> int:
+        """The slot up to which it has all decisions of the run."""
+        return next((last for first, last in self._index.slots if first <= 1 <= last), 0)
 
     def __iter__(self) -> Iterator[ProvenDecision]:
         return self.select(lambda slot: True)
 
     def select(self, is_wanted: Callable[[int], bool]) -> Iterator[ProvenDecision]:
-        """Yield the decisions of some slots, without the time that decoding the others would take."""
-        waiting = sorted(self._stretches)
+        """Yield the decisions of some slots, without the time that reading the others would take."""
+        waiting = sorted(stretch[:3] for stretch in self._index.stretches if _may_have(stretch, is_wanted))
         try:
             with self._path.open("rb") as file, self._path.open("rb") as earlier:
-                reader = LineReader(earlier, self._rosters)
+                reader = LineReader(earlier, self._index.rosters)
                 while waiting:
                     _, start, end = heapq.heappop(waiting)
                     file.seek(start)
                     while start < end:
                         line = json.loads(text := file.readline())
-                        if waiting and _slot(line) > waiting[0][0]:
-                            heapq.heappush(waiting, (_slot(line), start, end))
+                        if waiting and slot_of(line) > waiting[0][0]:
+                            heapq.heappush(waiting, (slot_of(line), start, end))
                             break
                         start += len(text)
-                        if is_wanted(_slot(line)):
+                        if is_wanted(slot_of(line)):
                             yield reader.decision(line)
         except LedgerError:
             raise
@@ -186,9 +187,9 @@ def read_ledger(folder: Path) -> tuple[Genesis, list[ProvenDecision]]:
     return ledger.genesis, list(ledger)
 
 
-def _slot(line: Mapping[str, Any]) -> int:
-    slot = line.get("slot")
-    return slot if isinstance(slot, int) else 0
+def _may_have(stretch: Stretch, is_wanted: Callable[[int], bool]) -> bool:
+    is_sparse = stretch.last - stretch.first > stretch.end - stretch.start  # a damaged line may name any slot
+    return is_sparse or any(map(is_wanted, range(stretch.first, stretch.last + 1)))
 
 
 def _run_of(line: Mapping[str, Any]) -> RunIdentity | None:
@@ -196,12 +197,3 @@ def _run_of(line: Mapping[str, Any]) -> RunIdentity | None:
         return RunIdentity.of(Genesis.from_dict(line.get("genesis"), joined=True)) if "format" in line else None
     except LedgerError:
         return None
-
-
-def continues_run(line: Mapping[str, Any]) -> bool:
-    """Whether the decisions before a line with a genesis are of the same run."""
-    return _is_joined(line) or line.get("continues") is True
-
-
-def _is_joined(line: Mapping[str, Any]) -> bool:
-    return line.get("format") == JOINED_FORMAT or (line.get("format") == FORMAT and line.get("joined") is True)

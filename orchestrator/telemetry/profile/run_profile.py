@@ -23,7 +23,7 @@ MIN_SHORTAGE = 0.3
 
 
 @dataclass
-class _Period:
+class Period:
     """The steps since the participants last changed."""
 
     stages: Mapping[str, int] = field(default_factory=dict)
@@ -45,7 +45,7 @@ class RunProfile:
 
     def __init__(self, codec: Mapping[str, Any] | None = None) -> None:
         self.participants: dict[str, StepProfile] = {}
-        self._period = _Period()
+        self._period = Period()
         self._newest = (0, 0)
         """The era and the first step of the newest step or round."""
         self._lost: set[str] = set()
@@ -96,9 +96,9 @@ class RunProfile:
         if not self._period.stages:
             self._period.stages = stages
         elif stages != self._period.stages:
-            self._period = _Period(stages, first_step, changed_in=decision)
+            self._period = Period(stages, first_step, changed_in=decision)
         elif self._period.changed_in not in (None, decision):
-            self._period = _Period(stages, first_step)
+            self._period = Period(stages, first_step)
 
     @property
     def recent(self) -> Mapping[str, StepProfile]:

@@ -21,7 +21,9 @@ BREAK_FACTOR = 20.0
 BREAK_S = 10.0
 
 
-class _Decided(NamedTuple):
+class Decided(NamedTuple):
+    """The steps of one decision."""
+
     first: tuple[int, int]
     """Era and number of its first step."""
     steps: int
@@ -33,7 +35,7 @@ class Pace:
     """Takes the steps in order. Its list is replaced and never changed, so that the display's thread can read it."""
 
     def __init__(self) -> None:
-        self._recent: list[_Decided] = []
+        self._recent: list[Decided] = []
         self._earlier_steps = 0
         self._earlier_s = 0.0
         self._has_paused = False
@@ -43,7 +45,7 @@ class Pace:
         first, end = record.round or (record.step, record.step + 1)
         steps = end - first
         recent = self._recent
-        new = _Decided((record.era, first), steps, steps * record.tokens, max(0.0, finite(record.seconds) or 0.0))
+        new = Decided((record.era, first), steps, steps * record.tokens, max(0.0, finite(record.seconds) or 0.0))
         if record.tokens and (not recent or new.first > recent[-1].first):
             if len(recent) == RECENT:
                 self._earlier_steps += recent[0].steps
@@ -84,13 +86,13 @@ class Pace:
         return steps * measured_s / (self._earlier_steps + sum(one.steps for one in recent))
 
 
-def _unpaused_s(one: _Decided, recent: Sequence[_Decided]) -> float:
+def _unpaused_s(one: Decided, recent: Sequence[Decided]) -> float:
     usual = statistics.median_low(other.step_s for other in recent)
     is_paused = one.step_s > PAUSE_FACTOR * usual and one.steps * (one.step_s - usual) > PAUSE_S
     return usual if is_paused else one.step_s
 
 
-def _unbroken_s(one: _Decided, counted: Sequence[_Decided]) -> float:
+def _unbroken_s(one: Decided, counted: Sequence[Decided]) -> float:
     usual = statistics.median_low(other.step_s for other in counted)
     has_break = one.step_s > BREAK_FACTOR * usual > 0 and one.steps * (one.step_s - usual) > BREAK_S
     return usual if has_break else one.step_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -179,6 +179,10 @@ class ParticipantTimelines:
         ]
 
 
+def _key_of(event: Event) -> tuple[float, str, str, str]:
+    return event.time, event.kind, event.participant, event.detail
+
+
 class Report:
     """Collects commit records in any order and builds the report from them at any time.
 
@@ -274,6 +278,22 @@ class Report:
         if earlier.get("max_group_share") is not None:
             self.add_share(float(earlier["max_group_share"]), str(earlier["max_share_group"]))
 
+    def add_past_events(self, events: Iterable[Event]) -> None:
+        """Put events of a snapshot before the others. What follows from them is in that snapshot already."""
+        self._events = {_key_of(event): event for event in events} | self._events
+        self._heard |= dict.fromkeys(map(hash, self._events))
+
+    def go_on_after(self, pages: Collection[int], read: Callable[[int], Iterable[CommitRecord]]) -> None:
+        """Continue with the steps of a snapshot; see `StepSeries.go_on_after`."""
+        self._series.go_on_after(pages, read)
+        if self.newest is not None:
+            self.incidents.add_commit(self.newest, self._series.time_of(self.newest))
+
+    @property
+    def is_thinned(self) -> bool:
+        """Whether the run is so long that some steps are in the totals only."""
+        return self._series.is_thinned
+
     @property
     def sums(self) -> StepSums:
         """The sums over all steps that are part of the model."""
@@ -308,7 +328,7 @@ class Report:
 
     def add_event(self, event: Event) -> bool:
         """Add an event. Return False if it is already known, also from another participant."""
-        key = (event.time, event.kind, event.participant, event.detail)
+        key = _key_of(event)
         if hash(key) in self._heard:
             return False
         self._heard[hash(key)] = None

@@ -8,7 +8,7 @@ import os
 import tempfile
 import weakref
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import IO, Any
 
 from actors.steps.consensus.commit_record import CommitRecord
@@ -47,6 +47,13 @@ class StepTable:
         """Number of a page -> offset and length in the file."""
         self._file: IO[bytes] | None = None
         self._end = 0
+        self._earlier: Collection[int] = ()
+        self._read_earlier: Callable[[int], dict[str, str]] = lambda number: {}
+
+    def go_on_after(self, numbers: Collection[int], read: Callable[[int], dict[str, str]]) -> None:
+        """Begin with the pages of an earlier process. Each is read when it is first needed."""
+        self._earlier = numbers
+        self._read_earlier = read
 
     def get(self, step: int, commit: int) -> str | None:
         """Return a line; None if there is none."""
@@ -64,7 +71,9 @@ class StepTable:
 
     def lines_from(self, first: int) -> Iterator[tuple[int, int, str]]:
         """Yield step, commit and line from this step on. The caller may delete them meanwhile."""
-        for number in sorted(one for one in {*self._places, *self._cache} if one >= first // PAGE_STEPS):
+        for number in sorted(
+            one for one in {*self._places, *self._cache, *self._earlier} if one >= first // PAGE_STEPS
+        ):
             for key, line in list(self._page(number).items()):
                 step, commit = map(int, key.split())
                 if step >= first:
@@ -80,7 +89,7 @@ class StepTable:
 
     def _read(self, number: int) -> dict[str, str]:
         if self._file is None or number not in self._places:
-            return {}
+            return self._read_earlier(number) if number in self._earlier else {}
         offset, length = self._places[number]
         page: dict[str, str] = json.loads(zlib.decompress(os.pread(self._file.fileno(), length, offset)))
         return page
@@ -132,6 +141,17 @@ class StepSeries:
         self.sums = StepSums()
         self.steps_lost = 0
 
+    def go_on_after(self, pages: Collection[int], read: Callable[[int], Iterable[CommitRecord]]) -> None:
+        """Take the pages that a restored state has counted. `read` yields the journal's records of one."""
+        eras = dict(self._eras)  # a later rollback has to find the steps that it subtracts
+
+        def page(number: int) -> dict[str, str]:
+            counted = (record for record in read(number) if not _is_given_up(record, eras))
+            return {f"{one.step} {one.commit}": json.dumps(StepFigures.of(one)) for one in counted}
+
+        self._table = StepTable()
+        self._table.go_on_after(pages, page)
+
     def add(self, record: CommitRecord, at: float) -> bool:
         """Add a record. Return False if it is already known, or a rollback has given it up."""
         key = (record.step, record.commit)
@@ -141,9 +161,7 @@ class StepSeries:
         kept = series.get(key)
         if _same(kept[0], record) if kept is not None else self._table.get(*key) == line:
             return False
-        if record.era < self._newest_era and any(
-            record.era < era and record.step >= step for era, step in self._eras.items()
-        ):
+        if record.era < self._newest_era and _is_given_up(record, self._eras):
             return False
         self._begin_era(record)
         if (known := self._figures(key)) is not None:
@@ -161,6 +179,12 @@ class StepSeries:
         self._present.add(record.step)
         self.sums.add(figures)
         return True
+
+    def time_of(self, record: CommitRecord) -> float:
+        """Return when a record was received; 0 if it is not kept."""
+        key = record.step, record.commit
+        _, at = self._steps.get(key) or self._closing.get(key) or (record, 0.0)
+        return at
 
     def lacks(self, record: CommitRecord) -> bool:
         """Whether no record of this commit is known, or only one from before a rollback."""
@@ -230,6 +254,10 @@ class StepSeries:
             "steps_missing": sum(last - first + 1 for first, last in gaps),
             "missing_ranges": gaps[:MAX_GAPS],
         }
+
+
+def _is_given_up(record: CommitRecord, eras: dict[int, int]) -> bool:
+    return any(record.era < era and record.step >= step for era, step in eras.items())
 
 
 def _same(one: CommitRecord, other: CommitRecord) -> bool:

@@ -7,9 +7,10 @@ import heapq
 import json
 import math
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,10 @@ from orchestrator.telemetry.ledger.cuts import CUTS, cut_folder, earlier_runs, f
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError
 from orchestrator.telemetry.ledger.ledger_file import NAME as LEDGER
 from orchestrator.telemetry.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.telemetry.ledger.ledger_index import index_of
 from orchestrator.telemetry.ledger.serving_file import RunIdentity, counted_requests
 from orchestrator.telemetry.report.report import MAX_EVENTS, Report
+from orchestrator.telemetry.report.snapshot import Position, restore_snapshot, save_snapshot
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS
 from orchestrator.telemetry.sinks.base import OutputDelayedError
 from sharding.plan.pairs import NO_TALLY, PairTally
@@ -36,6 +39,8 @@ from sharding.plan.pairs import NO_TALLY, PairTally
 MIN_REPORT_INTERVAL_S = 10.0
 MAX_REPORT_SHARE = 0.05
 """Share of the time that is spent on writing the report. If writing is slow, the interval grows."""
+SNAPSHOT_COMMITS = 200
+"""A long run stores a snapshot of its report after so many steps. After a kill, the next start reads them again."""
 COUNT_S = 2.0
 """The least time between two counts of the served requests."""
 
@@ -68,8 +73,6 @@ class Recorder:
         """What the report said when a status last had it written."""
         self._run: RunIdentity | None = None
         self._genesis: Genesis | None = None
-        self._read_cuts: dict[str, int] = {}
-        """The size of the ledger of each earlier cut when its steps were added, by the hash of its settings."""
         self._own_events = deque[Event](maxlen=MAX_EVENTS)
         """The events of this process before the run has begun. They stay if the files turn out to be of another run."""
         self._next = clock() + MIN_REPORT_INTERVAL_S
@@ -78,11 +81,15 @@ class Recorder:
     def _open(self, resume: bool, events: Sequence[Event]) -> None:
         """Open the files, and write the events from before that."""
         self._resumes = resume
-        self._commits = 0
-        self._reported = Ranges()
-        """The slots of which the journal has all steps."""
+        self._position = (resume and restore_snapshot(self._report, self._folder, record_from)) or Position()
+        """That of the last snapshot. It explains the next three attributes."""
+        self._commits = self._position.commits
+        self._reported = defaultdict(Ranges, {era: Ranges.of(one) for era, one in self._position.reported.items()})
+        self._read_cuts = self._position.read_cuts
         self._journal = Journal(self._folder, resume=resume)
         self._events = Journal(self._folder, resume=resume, name=Journal.EVENTS)
+        self._journal.known = self._position.steps.end
+        self._events.known = self._position.events.end
         self._ledger = LedgerFile(self._folder, resume=resume)
         if resume:
             try:
@@ -137,17 +144,19 @@ class Recorder:
     def restarted(self) -> None:
         """The next `begin` is that of the same training, with other participants and decisions."""
         self._resumes = True
-        self._reported = Ranges()
+        self._reported.pop(self._report.first_era, None)
 
     def _set_earlier_cut_aside(self, genesis: Genesis) -> bool:
         """Begin a new ledger if the run continues the training of the present one, and return whether it does."""
         with contextlib.suppress(LedgerError):
-            earlier = Ledger(self._folder).genesis
+            earlier = Ledger(self._folder, is_own=True).genesis
             if self._report.first_era and is_same_training(genesis, earlier):
                 self._ledger.close()
                 folder = cut_folder(self._folder, earlier)
                 folder.mkdir(parents=True, exist_ok=True)
                 (self._folder / LEDGER).replace(folder / LEDGER)
+                with contextlib.suppress(FileNotFoundError):  # a short ledger has none
+                    index_of(self._folder / LEDGER).replace(index_of(folder / LEDGER))
                 self._ledger = LedgerFile(self._folder, resume=True)
                 return True
         return False
@@ -163,41 +172,46 @@ class Recorder:
         """A process that is killed may have written a decision, and not yet its steps."""
         if self._resumes:
             self._add_earlier_cuts()
-            self._add_from_ledger(lambda slot: slot not in self._reported)
+            self._add_from_ledger(partial(_is_not_in, self._reported[self._report.first_era]))
 
     def _add_from_ledger(self, is_wanted: Callable[[int], bool]) -> None:
         with contextlib.suppress(LedgerError):  # it has not begun, or `tessera verify` names the damage
-            self._add_steps(Ledger(self._folder).select(is_wanted), self._report.first_era)
+            self._add_steps(Ledger(self._folder, is_own=True).select(is_wanted), self._report.first_era)
 
     def _add_earlier_cuts(self) -> None:
         """Add the steps with which other labs have led to the present run. A ledger is read again once it has grown."""
         if self._genesis is None or not self._report.first_era:
             return
+        sizes = {path.parent.name: path.stat().st_size for path in (self._folder / CUTS).glob(f"t*/{LEDGER}")}
+        newest_first = sorted(sizes, key=lambda name: (len(name), name), reverse=True)
+        grown = [place for place, name in enumerate(newest_first) if self._read_cuts.get(name) != sizes[name]]
         ledgers = {}
-        for path in (self._folder / CUTS).glob(f"t*/{LEDGER}"):
+        for name in newest_first[: max(grown, default=-1) + 1]:  # the later cuts say up to which step a cut counts
             with contextlib.suppress(LedgerError):
-                ledger = Ledger(path.parent)
-                ledgers[ledger.genesis.config_hash] = ledger, path.stat().st_size
-        known = [ledger.genesis for ledger, _ in ledgers.values()]
-        for genesis, end in reversed(list(earlier_runs(self._genesis, known))):
-            ledger, size = ledgers[genesis.config_hash]
-            if self._read_cuts.get(genesis.config_hash) != size:
-                with contextlib.suppress(LedgerError):
-                    self._add_steps(ledger, first_era(genesis.settings), end)
-                self._read_cuts[genesis.config_hash] = size
+                ledger = Ledger(self._folder / CUTS / name, is_own=True)
+                ledgers[ledger.genesis.config_hash] = ledger
+        for genesis, end in reversed(list(earlier_runs(self._genesis, [one.genesis for one in ledgers.values()]))):
+            era = first_era(genesis.settings)
+            reported = self._reported[era]
+            with contextlib.suppress(LedgerError):
+                self._add_steps(ledgers[genesis.config_hash].select(partial(_is_not_in, reported)), era, end)
+        self._read_cuts = sizes
 
     def _add_steps(self, decisions: Iterable[ProvenDecision], offset: int, end: float = math.inf) -> None:
-        for whole in (proven.decision.record for proven in decisions):
-            for step in whole.single_steps() if whole is not None else ():
+        for line in self._journal.news():  # another writer may have added the same steps
+            _read_line(self._add_commit, line)
+        for decision in (proven.decision for proven in decisions):
+            for step in decision.record.single_steps() if decision.record is not None else ():
                 record = replace(step, era=step.era + offset) if offset else step
                 if record.step < end and self._report.lacks(record) and self._report.add_commit(record):
                     self._journal.append(self._line(record))
+            self._reported[offset].add(decision.slot)
 
     def _note_reported(self, record: CommitRecord) -> None:
         self._commits += 1
         is_of_run = record.era >= self._report.first_era  # an earlier cut has had the same slots
         if is_of_run and (record.round is None or record.commit == record.round[1]):
-            self._reported.add(record.slot)
+            self._reported[self._report.first_era].add(record.slot)
 
     def _write_report(self) -> None:
         """Sync the ledger, then write the report.
@@ -208,11 +222,29 @@ class Recorder:
             self._ledger.sync()
         finally:
             self._report.write(self._folder)
+        if self._report.is_thinned and (self._closed or self._commits >= self._position.commits + SNAPSHOT_COMMITS):
+            with contextlib.suppress(OSError):  # the next start then reads more
+                self._save_snapshot()
+
+    def _save_snapshot(self) -> None:
+        self._journal.sync()
+        self._events.sync()
+        if self._journal.has_news or self._events.has_news:  # of another writer; they are read at the end
+            return
+        self._position = replace(
+            self._position.at(self._folder, self._journal.known, self._events.known),
+            commits=self._commits,
+            reported={era: slots.ranges() for era, slots in self._reported.items()},
+            read_cuts=self._read_cuts,
+        )
+        save_snapshot(self._report, self._folder, self._position, time.time())
 
     def decided(self, proven: ProvenDecision) -> None:
         """Append a decision to the ledger. Raises OutputDelayedError."""
         with _tried_again():
             self._ledger.add(proven)
+        if proven.decision.record is None:
+            self._reported[self._report.first_era].add(proven.decision.slot)
 
     def _write_if_due(self) -> None:
         began = self._clock()
@@ -262,8 +294,7 @@ class Recorder:
         commits = ((self._add_commit, line) for line in self._journal.news())
         events = ((self._add_event, line) for line in self._events.news())
         for add, line in heapq.merge(commits, events, key=lambda one: _time(one[1]) or 0.0):  # incidents need both
-            with contextlib.suppress(LookupError, TypeError, ValueError, AttributeError):  # of another version
-                add(line)
+            _read_line(add, line)
 
     def _add_commit(self, line: Mapping[str, Any]) -> None:
         if self._report.lacks(record := record_from(line)):
@@ -310,6 +341,15 @@ def _tried_again() -> Iterator[None]:
         yield
     except OSError as error:
         raise OutputDelayedError(str(error)) from error
+
+
+def _read_line(add: Callable[[Mapping[str, Any]], None], line: Mapping[str, Any]) -> None:
+    with contextlib.suppress(LookupError, TypeError, ValueError, AttributeError):  # of another version
+        add(line)
+
+
+def _is_not_in(slots: Ranges, slot: int) -> bool:
+    return slot not in slots
 
 
 def _time(line: Mapping[str, Any]) -> float | None:

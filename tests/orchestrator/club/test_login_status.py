@@ -8,10 +8,13 @@ import subprocess
 import sys
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from actors.club.decision_archive import RECORDS
 from actors.interface.status import AwaitedStatus, RunPhase
+from checkpoint.sealing import mailbox
 from orchestrator.club import job_end
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.progress_note import ProgressNotes
@@ -21,6 +24,7 @@ from orchestrator.club.operate.stored_status import stored_status
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.local.join_lock import LOCK, PLACE
 from orchestrator.run.local.shared_home import Place
+from orchestrator.telemetry.ledger.ledger_file import Ledger
 from tests.orchestrator.club.login_nodes import advised
 from tests.orchestrator.telemetry.runs import status as mesh_status
 from tests.releases.labs import LOSSES, RELAY, site_folder
@@ -136,3 +140,12 @@ def test_a_lab_without_a_job_hears_from_the_relay_that_the_training_has_ended(tr
     monkeypatch.setattr(job_end, "is_end_in_mail", lambda folder, *_: folder == club.folder)
     printed = trained.run("east", "status")
     assert "has finished" in printed and "submit" not in printed
+
+
+def test_the_records_of_all_runs_come_from_one_listing_of_the_store(trained):
+    club = ClubFolder.at(site_folder(trained.at("east")))
+    folders = club.records()
+    with mock.patch.object(mailbox, "listed", wraps=mailbox.listed) as listed:
+        assert club.records() == folders
+    assert [call.args[1] for call in listed.mock_calls].count(RECORDS) == 1
+    assert all(Ledger(folder).gapless_slots > 14 for folder in folders.values()) and folders

@@ -9,11 +9,14 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
+from rich.progress import Progress
 
 from actors.steps.consensus.committed_view import founding_text
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Owner
+from orchestrator.artifacts.shares.shares import show_shares
+from orchestrator.artifacts.shares.stored_runs import StoredRun
 from orchestrator.artifacts.verification.cuts import ProvenTraining
 from orchestrator.artifacts.verification.progress import reading_progress
 from orchestrator.artifacts.verification.proven_run import follow
@@ -142,3 +145,23 @@ def test_a_former_host_cannot_write_the_history_after_its_time(cuts, tmp_path):
     newest = cuts.write(4, (3, 6), range(6, 8), host=Owner.create(tmp_path / "next"), former=[(cuts.first.owner, 2)])
     training = cuts.training(newest)
     assert training.run.has_gap and training.cuts == 1
+
+
+def test_shares_look_at_each_cut_a_bounded_number_of_times_and_show_their_progress(cuts):
+    def looks(count):
+        for cut in range(len(list(cuts.report.glob("cuts/*"))), count):
+            newest = cuts.write(2 * cut, (2 * cut - 2, cut) if cut else None, [cut])
+        terminal = PlainConsole(file=io.StringIO(), force_terminal=True)
+        with (
+            mock.patch.object(StoredRun, "setting", autospec=True, side_effect=StoredRun.setting) as setting,
+            mock.patch.object(Progress, "update") as update,
+        ):
+            assert show_shares([str(newest), str(cuts.report)], terminal) == 0
+        assert f"Checking the signatures of step {count}" in {
+            one.kwargs.get("description") for one in update.mock_calls
+        }
+        assert "Nobody is credited" not in terminal.file.getvalue()
+        return setting.call_count
+
+    few, more, most = map(looks, (8, 16, 24))
+    assert most - more < 1.1 * (more - few)  # a search among the cuts adds a logarithm
