@@ -26,7 +26,7 @@ from orchestrator.planning.queue_gain import hand_over_notice_s, planned_cuts
 TIME_SHARE = 0.7
 KILLED_SHARE = 0.1
 DAYS = 720
-"""About a thousand jobs of each lab. The gain then scatters by about 0.02."""
+"""About a thousand jobs of each lab. The gain then scatters by about 0.03."""
 
 
 @dataclass(frozen=True)
@@ -142,6 +142,8 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     figures["labs_gain_queues_planned"] = four.planned_gain
     figures["queues_plan_error"] = abs(four.planned_gain / gain - 1)
     figures["labs_gain_reserved"] = four.reserved_gain
+    patient = replace(four, config=replace(four.config, mesh=replace(four.config.mesh, max_idle_s=0.0)))
+    figures["labs_gain_queues_no_max_idle"], _ = patient.with_drawn_queues()
     one_cut = replace(four, cuts=replace(four.cuts, cuts=four.cuts.cuts[:1]))
     figures["labs_gain_queues_one_cut"], _ = one_cut.with_drawn_queues()
     figures["labs_gain_queues_killed"], _ = four.with_drawn_queues(killed_share=KILLED_SHARE)

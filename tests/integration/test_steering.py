@@ -76,7 +76,7 @@ def sources(tmp_path):
     return text_file(tmp_path, "a.txt", ["red", "green", "blue"]), text_file(tmp_path, "b.txt", ["one", "two", "ten"])
 
 
-def torch_losses(config, steps, clips_from):
+def torch_losses(config, steps, clips_from=float("inf")):
     """Train on each step's rows with its learning rate."""
     model = whole_model(config.model, config.train.seed)
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0)

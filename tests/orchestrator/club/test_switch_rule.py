@@ -215,7 +215,7 @@ def going_back(lacking, first_commit=10, checkpoint=SAVED, keys="ABCD"):
 
 
 def test_labs_switch_to_an_older_checkpoint_only_if_they_can_load_it_and_their_run_cannot():
-    older = Saved(0, 5, "older", 1, (5,))
+    older = Saved(0, 5, "older", 1, (5,), is_return=True)
     everywhere = dict.fromkeys("ABCD", ())
     only_with_d = {"A": (1,), "B": (1,), "C": (0, 1)}
     assert going_back(only_with_d | {"D": (0,)}) == [Switch(0, older, 2)]

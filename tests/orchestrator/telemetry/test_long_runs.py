@@ -22,7 +22,6 @@ from orchestrator.environment.output.files import Journal, read_journal
 from orchestrator.environment.output.ranges import Ranges
 from orchestrator.telemetry.page.charts import WIDTH
 from orchestrator.telemetry.page.html import render_page
-from orchestrator.telemetry.report import snapshot
 from orchestrator.telemetry.report.report import MAX_EVENTS_THINNED, MAX_SEGMENTS, Report
 from orchestrator.telemetry.report.step_series import step_entry
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS
@@ -150,7 +149,6 @@ def test_a_writer_that_takes_over_streams_the_journal_and_reads_no_line_twice(re
     monkeypatch.setattr(recorder, "record_from", lambda line: parsed.append(line["step"]) or real(line))
     first.close()
     assert parsed == [], "it has written all of them itself"
-    (tmp_path / snapshot.NAME).unlink()  # as with the journals of an earlier release
     report = Report("r")
     second = Recorder(report, tmp_path, resume=True)
     assert reachable_bytes(report) < 1.2 * reachable_bytes(reported(records[:MAX_POINTS]))
