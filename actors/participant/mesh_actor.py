@@ -20,8 +20,7 @@ from actors.interface.node_loss import SHORTEST_NOTICE_S
 from actors.interface.site import OnSignal
 from actors.interface.spec import step_setup
 from actors.shards.actor_log import describe_stage, keep_logging
-from actors.shards.blocked_signals import unblock_signals
-from actors.shards.idle_worker import IdleWorker
+from actors.shards.actor_signals import IdleWorker, unblock_signals
 from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.steps.consensus.evidence import Pardon
 from actors.steps.consensus.membership_messages import ChangeOrder

@@ -44,9 +44,8 @@ from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.actor_log import describe_stage
-from actors.shards.head_start import HeadStart, MakeGroup
 from actors.shards.memory_fit import free_memory, stage_capacity
-from actors.shards.ray_group import RayShardGroup, ShardRoom
+from actors.shards.ray_group import HeadStart, MakeGroup, RayShardGroup, ShardRoom
 from actors.shards.shared_tensors import SharedTensors
 from actors.shards.trace_files import TraceFiles
 from actors.steps.consensus.contributors import MachineName

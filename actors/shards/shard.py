@@ -22,14 +22,15 @@ from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.limits.upload_meter import upload_meter
-from actors.shards.card_rounding import round_on_card
 from actors.shards.cheats import Cheater, Glitch
 from actors.shards.operations import Answer, Operation, SnapshotFailed
 from actors.shards.recompute import TwinEngine, recompute
+from actors.shards.storage.live_tensors import SharedReads
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
-from actors.shards.storage.shared_reads import SharedReads
 from actors.shards.storage.state_saver import StateSaver, fetched_state, own_state_of, snapshot_folder, spill_folder
+from actors.steps.averaging import rounding
 from actors.steps.averaging.formats import RoundedFormat
+from actors.steps.averaging.rounding import Bytes
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared import effects, events
 from actors.steps.shared.arrays import MAX_AVERAGES, Float32, KeptGradient
@@ -37,6 +38,7 @@ from actors.steps.shared.arrays import sum_of_squares as _sum_of_squares
 from actors.steps.shared.effects import ExportGradient
 from actors.steps.shared.shard_jobs import COUNTED, Job, JobKind, NotFinite, Purpose
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
+from sharding.codecs.coefficients.table_size import ROW as BLOCK
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.finite import FiniteGuard, InputNotFiniteError, are_finite
 from sharding.plan.named_sums import NO_SUMS, LoadSigns, NamedSums
@@ -46,7 +48,6 @@ from sharding.plan.steering import Steering
 
 if TYPE_CHECKING:
     from sharding.engine.exported_part import ExportedPart
-
 Array = npt.NDArray[Any]
 Arrays = tuple[Array, ...]
 Key = tuple[int, int]
@@ -668,3 +669,32 @@ class Shard:
             )
         elif has_several_ranks:
             self._saver.contribute(part, parts, averages=averages, moments=operation.moments)
+
+
+# Lets a shard's card round the replica's part of an average into the chunks that the host would make of it.
+
+CHUNKS_AT_ONCE = 64
+"""The host keeps the signs of this many chunks."""
+
+
+def round_on_card(part: ExportedPart, format_: RoundedFormat, key: object, room: Bytes) -> None:
+    """Write the format's `regular_chunks` into `room`, which has `regular_bytes`."""
+    from sharding.engine.exported_part import Quantizer  # simulations import this module, and have no torch
+
+    quantizer = Quantizer(format_.bits, rounding.GRID, *rounding.grid_table(format_.bits))
+    blocks = format_.chunk_blocks
+    chunks = list(format_.regular_chunks_in(room).items())
+    for first in range(0, len(chunks), CHUNKS_AT_ONCE):
+        batch = dict(chunks[first : first + CHUNKS_AT_ONCE])
+        for chunk, data in batch.items():
+            rounding.write_seed(data, (key, chunk))
+        scales_CB = np.empty((len(batch), blocks), np.float32)
+        # The groups at the same place of all chunks are equally large.
+        for groups in zip(*(rounding.groups(data, blocks, format_.bits) for data in batch.values()), strict=True):
+            places, signs, codes = zip(*groups, strict=True)
+            starts = [format_.span(chunk).start + BLOCK * places[0].start for chunk in batch]
+            for number, (found, scales_B) in enumerate(part.rounded(starts, signs, quantizer)):
+                codes[number][:] = found
+                scales_CB[number, places[0]] = scales_B
+        for data, scales_B in zip(batch.values(), scales_CB, strict=True):
+            rounding.write_scales(data, scales_B)

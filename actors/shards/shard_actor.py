@@ -23,11 +23,10 @@ import ray
 from actors.keeping.driver_folder import register_driver_folders
 from actors.shards import direct_channel
 from actors.shards.actor_log import describe_rank, describe_stage, keep_logging
-from actors.shards.blocked_signals import unblock_signals
+from actors.shards.actor_signals import IdleWorker, unblock_signals
 from actors.shards.extension import ShardCall, ShardExtension
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
-from actors.shards.idle_worker import IdleWorker
 from actors.shards.memory_fit import most_in_flight, participant_memory
 from actors.shards.priority import lower_priority
 from actors.shards.recompute import cost_of

@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from actors.interface.spec import ParticipantSpec
-from actors.shards.storage.live_tensors import LiveTensors
+from actors.shards.storage.live_tensors import LiveTensors, SharedReads
 from actors.shards.storage.rank_exchange import open_exchange
-from actors.shards.storage.shared_reads import SharedReads
 from actors.shards.storage.stored_rounds import apply_stored_round
 from actors.steps.recovery.chunk_fetch import state_chunk_size
 from actors.steps.shared.effects import ExportState, SaveSnapshot

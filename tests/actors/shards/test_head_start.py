@@ -1,6 +1,6 @@
 from unittest import mock
 
-from actors.shards.head_start import HeadStart
+from actors.shards.ray_group import HeadStart
 
 
 def makes():

@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from actors.shards.blocked_signals import unblock_signals
+from actors.shards.actor_signals import unblock_signals
 from orchestrator.run.ending import interrupts
 from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import children_shielded, sigterm_postponed, sigterm_raises

@@ -11,8 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from actors.shards.card_rounding import round_on_card
-from actors.shards.shard import Shard
+from actors.shards.shard import Shard, round_on_card
 from actors.steps.averaging import rounding
 from actors.steps.averaging.formats import RoundedFormat
 from actors.steps.shared import effects

@@ -1,4 +1,4 @@
-"""Lets the main thread of an idle Ray actor sleep.
+"""How the main thread of a Ray actor deals with signals, so that it can sleep while the actor is idle.
 
 Ray wakes that thread every 10 ms to run Python's signal handlers, which takes 0.6 % of a core, and has no setting for
 it. So while the actor has no work, a handler keeps the thread waiting. That thread also hands Ray's calls to the
@@ -55,3 +55,21 @@ def _is_ray_worker() -> bool:
     import ray
 
     return bool(ray.is_initialized() and ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
+
+
+# The signals that an actor finds blocked if its Ray cluster was started for its run.
+
+
+def unblock_signals() -> None:
+    """Let a scheduler's signals do nothing, if they are blocked. An actor calls this before it starts any thread.
+
+    A process that a user's part starts would inherit the block, and could then not be terminated. It inherits no
+    handler.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ()) & {signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2}
+    for number in blocked:
+        signal.signal(number, lambda *_: None)
+        signal.siginterrupt(number, False)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
