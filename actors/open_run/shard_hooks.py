@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from actors.interface.spec import ParticipantSections
+from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.shared.setup import StepSections
 from sharding.sections import Sections
 
@@ -14,4 +15,4 @@ def replica_counts(run: Sections) -> tuple[int, int] | None:
 
 def spares_holders(run: ParticipantSections) -> bool:
     """A flowing round never waits for a holder to compute a large stage."""
-    return StepSections(**StepSections.taken_from(run)).has_flowing_rounds
+    return has_flowing_rounds(StepSections(**StepSections.taken_from(run)))

@@ -11,6 +11,7 @@ from typing import Any
 from actors.interface.spec import step_setup
 from actors.steps.averaging.allreduce import RESUMABLE_SHARE, WINDOW
 from actors.steps.averaging.formats import rounded_bytes
+from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.shared.arrays import chunk_size
 from actors.steps.shared.setup import StepSetup
 from orchestrator.config.loading import load
@@ -98,7 +99,7 @@ class OpenRun:
         machines = read_participants(participants_path, float)
         setup = step_setup(participant_spec(config, "", 0, 0))
         lab = lab_of(machines)
-        if lab is None or not setup.has_flowing_rounds:
+        if lab is None or not has_flowing_rounds(setup):
             raise ValueError("This world needs a lab in the participants file, and a config with flowing rounds.")
         forecasts = OpenForecasts(config, machines)
         model = forecasts.costs.model

@@ -9,6 +9,7 @@ from typing import Any
 
 from actors.participant.storage.state_dir import DOOR, owner_folder
 from actors.run_events.settings import SettingNotApplied
+from actors.steps.open_run.settings import has_flowing_rounds, may_flow
 from actors.steps.shared.setup import StepSections
 from actors.transport.connections.address import split_address
 from actors.transport.security.identity import Owner
@@ -74,7 +75,7 @@ class OpenRunSettings(ConfigExtension):
         if config.checkpoint.url or config.site.starts_all:
             defaults["train.on_stage_lost"] = LostStagePolicy.ROLLBACK
         # Also with an interval of 1, for which a plan may choose a longer one.
-        if StepSections(**StepSections.taken_from(config)).may_flow:
+        if may_flow(StepSections(**StepSections.taken_from(config))):
             defaults["averaging.flowing"] = True
         return defaults
 
@@ -105,7 +106,7 @@ class OpenRunSettings(ConfigExtension):
             return
         if config.averaging.interval == 1:
             yield _without_rounds(config)
-        elif not StepSections(**StepSections.taken_from(config)).has_flowing_rounds:
+        elif not has_flowing_rounds(StepSections(**StepSections.taken_from(config))):
             yield (
                 "averaging.flowing has no effect, so rounds wait for their slowest member: it needs the last stage in "
                 "layout.reserved_stages, consensus.liars=0, and no preference pairs."

@@ -9,8 +9,6 @@ from tests.shape.modules import load
 
 SWITCHES = {"hosted", "labs", "reserved_stages", "is_open", "flowing", "has_flowing_rounds", "may_flow"}
 """The settings that switch an extension on, and what merely repeats them."""
-DEFINITIONS = {"actors.steps.shared.setup": {"flowing", "may_flow"}}
-"""It defines `has_flowing_rounds` for the extensions, and reads it nowhere."""
 
 
 def questions(tree: ast.AST) -> set[str]:
@@ -31,7 +29,7 @@ def questions(tree: ast.AST) -> set[str]:
 def test_the_core_of_a_participant_reads_no_switch_of_an_extension():
     names = [name for name in load() if is_within(name, ["actors", "checkpoint"]) and not is_within(name, EXTENSIONS)]
     assert {"actors.steps.protocol", "actors.participant.runtime"} <= set(names)
-    asked = {name: questions(load()[name].tree) - DEFINITIONS.get(name, set()) for name in names}
+    asked = {name: questions(load()[name].tree) for name in names}
     assert {name: switches for name, switches in asked.items() if switches} == {}
 
 

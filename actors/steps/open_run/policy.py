@@ -13,6 +13,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.extension import Extension
 from actors.steps.open_run.flowing.kind import FlowingRounds, FlowReports
+from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.open_run.trust import judge, speeds, validations
 from actors.steps.open_run.trust import reports as figures
 from actors.steps.open_run.trust.judge import Reachability
@@ -33,7 +34,7 @@ FETCH_BYTES_PER_S = 4e6
 def open_run(context: StepContext) -> Extension:
     """Put an open run's policy into the context, and return its parts and its kind of round."""
     trust = context.trust = OpenRunTrust(context)
-    if not context.setup.has_flowing_rounds:
+    if not has_flowing_rounds(context.setup):
         return Extension(lambda core: (trust,))
     flowing = FlowingRounds(context)
     return Extension(
@@ -50,10 +51,14 @@ class OpenRunTrust(OpenRunState, Part):
     def __init__(self, context: StepContext) -> None:
         OpenRunState.__init__(self)
         Part.__init__(self, context)
-        flows = context.setup.has_flowing_rounds
+        flows = has_flowing_rounds(context.setup)
         self.waits_for_silent_leader = not flows  # a flowing round can do without any member
         self.averages_outlast_orders = flows
         self.weighs_site_links = flows
+
+    @property
+    def rounds_flow(self) -> bool:
+        return has_flowing_rounds(self._context.setup)
 
     # Hooks and messages
 

@@ -50,17 +50,6 @@ class StepSections(Sections):
     """A run always passes its own. A simulation asks for the checks that it studies."""
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
 
-    @cached_property
-    def has_flowing_rounds(self) -> bool:
-        """Whether `averaging.flowing` applies."""
-        return self.averaging.flowing and self.averaging.has_local_steps and self.may_flow
-
-    @property
-    def may_flow(self) -> bool:
-        """Whether rounds can flow. That rests on the leader's word, and on losses that founders compute."""
-        has_founders_losses = self.layout.stages - 1 in self.layout.reserved
-        return has_founders_losses and not self.consensus.liars and not self.train.has_pairs
-
     @property
     def spares_disks(self) -> bool:
         """Whether states are provided from memory, and stored as rounds. Both need a state that lasts for a round."""

@@ -12,6 +12,7 @@ from statistics import median_high
 from actors.interface.spec import step_setup
 from actors.interface.status import MeshStatus, RunPhase
 from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
+from actors.steps.open_run import settings as open_settings
 from actors.steps.open_run.flowing.useful_uplink import MBIT, Offer, needed_uplink
 from actors.steps.rounds.led_slot import PauseReason
 from actors.steps.shared.faults import PATIENT_ROUNDS, USUAL_ROUNDS, suspensions_in
@@ -136,7 +137,7 @@ class Seating:
 
     def _needed_mbps(self, status: MeshStatus, seated: Sequence[Entry], asking: Sequence[Entry]) -> float:
         """Slow homes may help together, although none would alone. Those who only ask cannot raise the bar."""
-        if not self.setup.has_flowing_rounds:
+        if not open_settings.has_flowing_rounds(self.setup):
             return 0.0
         setup = self.setup.steered(status.changes)
         homes = present(status)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.shared.setup import StepSections
 from actors.transport.streams.limits import CORE_S_PER_GB, SERIAL_CORE_S_PER_GB
 from orchestrator.planning.steps.planned_step import allreduce_share
@@ -65,7 +66,7 @@ def host_s(run: Sections, replicas: int, round_steps: float, *, on_gpu: bool) ->
 def round_host_s(run: Sections, replicas: int, *, on_gpu: bool) -> float:
     """Return the part of that which a round takes only once."""
     steps = run if isinstance(run, StepSections) else StepSections(**Sections.taken_from(run))
-    if steps.has_flowing_rounds:
+    if has_flowing_rounds(steps):
         return FLOWING_ROUND_S
     local_steps = run.averaging.has_local_steps
     return local_steps * HOST_UPDATE_S + 2 * COPY_S * (on_gpu and (replicas > 1 or local_steps))

@@ -19,6 +19,7 @@ from actors.interface.spec import ParticipantSections
 from actors.shards.home_fit import home_memory
 from actors.shards.memory_fit import member_memory, without_bf16
 from actors.steps.consensus.planned_route import MOST_FLOWING_PARTS
+from actors.steps.open_run import settings as open_settings
 from actors.steps.pipeline.schedules import schedule_of
 from actors.steps.shared.setup import StepSections, StepSetup
 from orchestrator.config.run_config import RunConfig
@@ -70,7 +71,7 @@ def lab_of(participants: Sequence[PlannedParticipant]) -> Lab | None:
 
 def has_flowing_rounds(config: RunConfig) -> bool:
     """Whether `averaging.flowing` applies to a run."""
-    return StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+    return open_settings.has_flowing_rounds(StepSections(**StepSections.taken_from(config)))
 
 
 def forecasts_for(

@@ -10,6 +10,7 @@ from enum import StrEnum
 from operator import attrgetter
 from typing import Any
 
+from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.shared.setup import StepSections
 from orchestrator.config.custom_codec import with_custom_codec
 from orchestrator.config.loading import load
@@ -244,7 +245,7 @@ def _predicted_ids(config: RunConfig, scale: Scale) -> int:
 
 
 def _rounds(config: RunConfig, scale: Scale) -> dict[str, Any]:
-    flows = StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+    flows = has_flowing_rounds(StepSections(**StepSections.taken_from(config)))
     interval = trained_interval(config.averaging, scale.steps)
     return {
         "layout": {"replicas": scale.replicas},

@@ -12,6 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.shared.setup import StepSections
 from orchestrator.config.run_config import RunConfig
 from sharding.codecs.formats import (
@@ -90,7 +91,7 @@ class Prices:
 
     def local_steps_factor(self, config: RunConfig, replicas: int) -> float:
         """Return how many times as many tokens a config's rounds need as exact averages."""
-        flows = StepSections(**StepSections.taken_from(config)).has_flowing_rounds
+        flows = has_flowing_rounds(StepSections(**StepSections.taken_from(config)))
         price = self.flowing_steps if flows and self.flowing_steps is not None else self.local_steps
         further = price * local_steps_of(config, replicas, self.least_interval)
         return (1 + further) * two_bit_factor(config, replicas) * (self.flowing_factor if flows else 1.0)

@@ -24,6 +24,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.details import summary
 from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
+from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared.setup import StepSetup
 from orchestrator.testing.home import DOWN, Condition
@@ -204,7 +205,7 @@ class Invariants:
     def check_roster(self, node: Node[StepProtocol], decision: Decision) -> None:
         """All take a decision with the same members, assignments and tickets."""
         setup = node.core.context.setup
-        if setup.has_flowing_rounds and decision.details is not None:
+        if has_flowing_rounds(setup) and decision.details is not None:
             if not isinstance(self.model, FlowingModel):
                 self.model = FlowingModel(setup.num_microbatches, has_sums=bool(setup.gradient_layouts))
             self.model.decided(decision.details.record, decision.rollbacks)

@@ -84,7 +84,7 @@ def recorded_speeds(context: StepContext, claims: Mapping[str, float]) -> dict[s
     tested = dict(claims)
     for peer in context.decision.contributors.intersection(claims):
         evidence = state_of(context).claims.speeds.setdefault(peer, SpeedEvidence())
-        if evidence.told and context.setup.has_flowing_rounds:
+        if evidence.told and state_of(context).rounds_flow:
             tested[peer] = min(claims[peer], DRIFT * max(evidence.told, context.speeds.of(peer)))
         evidence.claim = max(evidence.claim, claims[peer])
     _review_trips(context)

@@ -20,6 +20,11 @@ class OpenRunState(TrustPolicy):
         self.statements = Statements()
         """What members have lately said about each other."""
 
+    @property
+    def rounds_flow(self) -> bool:
+        """Whether rounds flow under the newest settings."""
+        raise NotImplementedError
+
 
 def state_of(context: StepContext) -> OpenRunState:
     """Return the state of a participant whose run is open."""
