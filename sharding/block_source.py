@@ -38,8 +38,15 @@ def block_source(part: Any) -> str:
     """Return a module in which `ENTRY` is this class or function. Raises SourceError."""
     inner = part.func if isinstance(part, functools.partial) else part
     writer = _ModuleWriter((getattr(inner, "__module__", None) or "").partition(".")[0])
-    writer.bind(ENTRY, part, _Scope({}, ast.Module([], [])))
-    return writer.text()
+    try:
+        writer.bind(ENTRY, part, _Scope({}, ast.Module([], [])))
+        return writer.text()
+    except SourceError:
+        raise
+    except (
+        Exception
+    ) as error:  # a user's objects may raise anything when they are inspected, and the block still trains
+        raise SourceError(f"its code cannot be inspected ({type(error).__name__})") from error
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ Legend: B batch, T tokens, D hidden size.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 from collections.abc import Callable, Sequence
@@ -20,7 +21,7 @@ from sharding.block_layers import BlockKind, BlockLayers, LayerType
 from sharding.block_source import SourceError
 from sharding.config import ModelConfig
 from sharding.custom_block.plain_layers import PlainLayers
-from sharding.custom_block.trials import BlockTrials
+from sharding.custom_block.trials import FEWEST_TOKENS, BlockTrials
 from sharding.model.blocks import Attention
 from sharding.model.own_block import new_block, parameter_shapes_of, takes_index
 from sharding.parts import Part, PartError, find_part
@@ -55,7 +56,9 @@ def measured(model: ModelConfig, seq_len: int) -> ModelConfig:
     part = find_part("block", model.block, model.block_hash or None)
     model = dataclasses.replace(model, block_hash=part.source_hash, block_sizes=[], block_layers="")
     different = model.num_layers if takes_index(model) else 1
-    layers = [_measured_layer(model, layer, seq_len, different) for layer in range(different)]
+    layers: list[_Layer] = []
+    for index in range(different):
+        layers.append(_measured_layer(model, index, seq_len, different, layers))
     layers *= model.num_layers // different
     kinds: list[BlockKind] = []
     for layer in layers:
@@ -97,8 +100,8 @@ def _why_not_exported(part: Part, kinds: list[BlockKind]) -> str:
     return ""
 
 
-def _measured_layer(model: ModelConfig, layer: int, seq_len: int, different: int) -> _Layer:
-    """`different` layers are measured in all."""
+def _measured_layer(model: ModelConfig, layer: int, seq_len: int, different: int, earlier: list[_Layer]) -> _Layer:
+    """`different` layers are measured in all. One with the parameters of an earlier one is taken to cost the same."""
     with torch.device("meta"):
         block = new_block(model, layer)
     shapes = parameter_shapes_of(block)
@@ -106,14 +109,12 @@ def _measured_layer(model: ModelConfig, layer: int, seq_len: int, different: int
         raise PartError(
             f"The block {model.block!r} needs parameters, and all of them are trained: make frozen ones buffers."
         )
-    try:
-        costs = _forward(block, model, seq_len, "meta")
-    except PartError:
-        raise
-    except Exception:  # the meta device has no values to route by; a real mistake comes again
-        with torch.device("meta"):
-            block = new_block(model, layer)
-        costs = _forward_with_values(block, model, seq_len)
+    alike = next((one for one in earlier if one.kind.shapes == shapes), None)
+    costs = None
+    if alike is not None:
+        with contextlib.suppress(PartError):  # a whole sequence may work, or else says the same
+            costs = dataclasses.replace(alike.costs, plain=_first_pass(model, layer, min(seq_len, FEWEST_TOKENS)).plain)
+    costs = costs or _first_pass(model, layer, seq_len)
     size = sum(map(math.prod, shapes.values()))
     trials = BlockTrials(model, layer, size, costs.flops // seq_len, seq_len, different)
     trials.check_causal()
@@ -122,6 +123,19 @@ def _measured_layer(model: ModelConfig, layer: int, seq_len: int, different: int
     width = sum(one.num_kv_heads * one.head_size for one in attentions) if is_tokenwise else model.hidden_size
     kind = BlockKind(shapes, costs.plain, bool(attentions), is_tokenwise, 2 * width)
     return _Layer(kind, costs, is_tokenwise or trials.takes_any_length())
+
+
+def _first_pass(model: ModelConfig, layer: int, tokens: int) -> _Pass:
+    with torch.device("meta"):
+        block = new_block(model, layer)
+    try:
+        return _forward(block, model, tokens, "meta")
+    except PartError:
+        raise
+    except Exception:  # the meta device has no values to route by; a real mistake comes again
+        with torch.device("meta"):
+            block = new_block(model, layer)
+        return _forward_with_values(block, model, tokens)
 
 
 def _forward_with_values(block: nn.Module, model: ModelConfig, tokens: int) -> _Pass:

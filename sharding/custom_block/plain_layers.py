@@ -73,7 +73,7 @@ class PlainLayers:
                 continue
             self._candidates[name] = _type_of(layer)
             self._owners |= dict.fromkeys(map(id, parameters), name)
-            method = "attend" if isinstance(layer, Attention) else "forward"
+            method = "attend_with" if isinstance(layer, Attention) else "forward"
             setattr(layer, method, partial(self._call, name, getattr(layer, method)))
 
     def _call(self, name: str, method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:

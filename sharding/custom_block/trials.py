@@ -146,7 +146,7 @@ def _is_tokenwise(block: nn.Module, model: ModelConfig, tokens: int) -> bool:
         return sorted(calls) == [(number, x_BTD.shape[:-1]) for number in range(len(attentions))]
 
     for number, attention in enumerate(attentions):
-        vars(attention)["attend"] = partial(without_mixing, number)
+        vars(attention)["attend_with"] = partial(without_mixing, number)
     x_1TD = torch.randn(1, tokens, model.hidden_size)
     wanted_TD = outputs(block, x_1TD)[0, tokens // 2 :]
     if tokens < 2 or not is_called_plainly(x_1TD):

@@ -66,7 +66,7 @@ class BlockRunner:
 
     def _hand_out(self, context: PassContext) -> None:
         for attention in self._attentions:
-            attention.context = context
+            attention.pass_context = context
 
     def _by_document(self, x_BTD: Tensor, context: PassContext) -> Tensor:
         alone = replace(context, positions=None, lengths=())
@@ -84,11 +84,11 @@ class BlockRunner:
             return torch.cat([self._computed_again(x_BTD[:, tokens], cache) for tokens, cache in caches], 1)
         try:
             for number, attention in enumerate(self._attentions):
-                attention.caches = [(tokens, cache.part(number)) for tokens, cache in caches]
+                attention.pass_caches = [(tokens, cache.part(number)) for tokens, cache in caches]
             y_BTD = self._forward(x_BTD)
         finally:
             for attention in self._attentions:
-                attention.caches = ()
+                attention.pass_caches = ()
         for tokens, cache in caches:
             cache.tokens += tokens.stop - tokens.start
         return y_BTD

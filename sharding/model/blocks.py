@@ -56,9 +56,9 @@ class HeadNorm(SlicedWeight, RMSNorm):
 class Attention(nn.Module):
     """Causal attention in which N query heads share K key/value heads (Ainslie et al., arXiv 2305.13245)."""
 
-    context: PassContext | None = None
+    pass_context: PassContext | None = None
     """In a custom block, which passes on nothing but activations: the context of the current pass."""
-    caches: Sequence[tuple[slice, LayerCache]] = ()
+    pass_caches: Sequence[tuple[slice, LayerCache]] = ()
     """In a custom block that generates: the tokens and the cache of each sequence in the current pass."""
 
     def __init__(self, model: ModelConfig, group: TensorParallelGroup = ALONE) -> None:
@@ -102,11 +102,12 @@ class Attention(nn.Module):
 
         The tokens follow those in `cache`, and are added to it. In a packed row, each text sees only itself.
         """
-        if self.caches:
-            return torch.cat([self.attend(x_BTD[:, tokens], own, NO_CONTEXT) for tokens, own in self.caches], 1)
-        return self.attend(x_BTD, cache, self.context or context)
+        if self.pass_caches:
+            outputs = [self.attend_with(x_BTD[:, tokens], own, NO_CONTEXT) for tokens, own in self.pass_caches]
+            return torch.cat(outputs, 1)
+        return self.attend_with(x_BTD, cache, self.pass_context or context)
 
-    def attend(self, x_BTD: Tensor, cache: LayerCache | None, context: PassContext) -> Tensor:
+    def attend_with(self, x_BTD: Tensor, cache: LayerCache | None, context: PassContext) -> Tensor:
         """Do what `forward` says, with exactly this cache and context."""
         x_BTD = enter_layer(x_BTD, self._group)
         batch, tokens, _ = x_BTD.shape

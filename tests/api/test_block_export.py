@@ -5,6 +5,7 @@ import json
 import linecache
 import re
 import runpy
+import shutil
 import sys
 import textwrap
 from pathlib import Path
@@ -122,6 +123,17 @@ def test_a_pretrained_model_that_does_not_fit_the_block_is_refused(exported):
     ):
         with pytest.raises(ConfigError, match=sentence):
             with_block(load(None, ["layout.stages=1", *settings.split()]))
+
+
+@pytest.mark.parametrize(
+    "damage", [{"block_model": None}, {"block_layers": "{}"}, {"block_layers": 3}, {"num_hidden_layers": 1}]
+)
+def test_a_damaged_config_of_an_export_is_refused(damage):
+    stored = Path(__file__).parents[1] / "releases" / "custom_block" / "export"
+    config = shutil.copytree(stored, Path("damaged")) / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | damage))
+    with pytest.raises(ConfigError, match=r"does not describe|is malformed"):
+        load(None, ["model.pretrained=damaged", "layout.stages=1"])
 
 
 SCRIPT = """

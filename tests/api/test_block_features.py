@@ -13,6 +13,7 @@ from sharding.generation import own_layers
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.generic_layers import ModuleWeights
+from sharding.model import initial_values
 from sharding.model.stage import build_stage, whole_model
 from sharding.parallel import group
 from sharding.parallel.group import TensorParallelGroup
@@ -21,7 +22,7 @@ from sharding.plan.tensor_split import held_share
 from tessera.nn import Attention
 from tests.api.blocks import BLOCKS, LLAMA, Meddling, Odd, Scaled, hybrid
 from tests.sharding.generation.pipeline import answers, plain_answers, prompts_for, serving_engines
-from tests.sharding.parallel.test_tensor_parallel import MODEL, in_one_process, on_ranks
+from tests.sharding.parallel.test_tensor_parallel import MODEL, error, in_one_process, on_ranks
 from tests.sharding.support.ranks import run_ranks
 from tests.sharding.support.threads import ThreadRanks
 
@@ -43,6 +44,22 @@ def test_tensor_parallel_ranks_have_the_loss_and_the_gradients_of_one_process(ow
     for found in on_ranks(model, (2.0, 1.0), monkeypatch):
         assert found.loss == pytest.approx(expected.loss, rel=1e-6)
         torch.testing.assert_close(found.gradients, expected.gradients, rtol=1e-4, atol=1e-6)
+
+
+def test_tensor_parallel_ranks_have_the_gradients_of_adapters_in_split_and_in_whole_layers(own, monkeypatch):
+    usual = initial_values.initial_value  # B begins as zeros, which would give A no gradient
+    monkeypatch.setattr(
+        initial_values,
+        "initial_value",
+        lambda model, seed, name, shape: usual(model, seed, name.replace("_B", "_b"), shape),
+    )
+    # With larger adapters attention saturates, and fp32 is less exact than the bound even in one process.
+    model = own(Meddling, dataclasses.replace(MODEL, lora_rank=2, lora_alpha=2, lora_targets=["all-linear"]))
+    expected = in_one_process(model)
+    assert {name.split(".")[2] for name in expected.gradients} == {"gated", "narrow", "plain"}
+    for found in on_ranks(model, (2.0, 1.0), monkeypatch, lambda stage, rank: stage.requires_grad_()):
+        found.gradients = {name: found.gradients[name] for name in expected.gradients}
+        assert error(found, expected) < 1e-5
 
 
 def test_ranks_split_only_the_layers_that_a_block_leaves_unchanged(own):

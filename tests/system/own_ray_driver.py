@@ -35,13 +35,16 @@ def main() -> None:
     events: list[tessera.Event] = []
     watcher = tessera.Callback()
     watcher.on_event = events.append
+    checkpoints: list[tessera.Checkpoint] = []
+    watcher.on_checkpoint = checkpoints.append
     more = {"train.steps": max(seen) + 5, "checkpoint.resume": "kept", "layout.stages": 1}
     result = tessera.train(CONFIG, more, callbacks=watcher)
     assert result.outcome == "finished" and result.steps[0].number > 2, "it goes on from the last checkpoint"
     assert any("resum" in event.detail.lower() for event in events)
     (manifest, *_) = Path(result.checkpoint).glob("*/manifest.json")
     assert f"block_hash: {result.report['config']['model']['block_hash']}" in json.loads(manifest.read_text())["config"]
-    assert "class MixtureOfExperts" in (tessera.export(result, "model") / "block.py").read_text()
+    assert [(one.step, one.store) for one in checkpoints] == [(result.steps[-1].number, result.checkpoint)]
+    assert "class MixtureOfExperts" in (tessera.export(checkpoints[0].path, "model") / "block.py").read_text()
 
     assert ray.get(ray.remote(lambda: 7).remote()) == 7 and not ray.util.list_named_actors(all_namespaces=True)
     assert surroundings() == before and set(threading.enumerate()) <= threads
