@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import replace
 
 import pytest
@@ -44,8 +45,11 @@ def test_two_labs_wait_and_give_their_cards_back():
 
 
 def drawn(days, killed_share=0.0, cuts=CUTS):
+    """Replay so many days from the first step. The plan does not count the wait until all four labs first meet."""
     queues = {lab: DrawnQueue(lab, 0.7, 12 * HOUR_S, killed_share) for lab in "abcd"}
-    return Replay(CONFIG, cuts, queues, NOTICE_S).play(days * 24 * HOUR_S)
+    replay = Replay(CONFIG, cuts, queues, NOTICE_S)
+    first_hour = next(hour for hour in itertools.count() if replay.play(hour * HOUR_S).learned)
+    return replay.play((first_hour + days * 24) * HOUR_S)
 
 
 @pytest.mark.slow
