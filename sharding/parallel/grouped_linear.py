@@ -22,6 +22,8 @@ from sharding.accelerators import accelerator
 
 ALIGNMENT = 16
 """`grouped_mm` needs each row of its operands to begin at a multiple of this many bytes."""
+MAX_GROUPS = 1023
+"""Its kernel prepares all groups in one block of threads."""
 
 
 class SortedRows:
@@ -110,14 +112,14 @@ class _Values(torch.autograd.Function):
 
 def weight_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows) -> Iterator[Tensor]:
     """Yield the gradient of each expert's weight, which is zero without rows."""
-    if _has_kernel(x_RI, g_RO.shape[1]):
+    if _has_kernel(x_RI, g_RO.shape[1], rows):
         return iter(_stacked_gradients(x_RI, g_RO, rows).unbind())
     return (g.T @ x for x, g in rows.split(x_RI, g_RO))
 
 
 def add_weight_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows, sums_EOI: Tensor, to_zero: bool) -> None:
     """Add the gradients of all weights to their sums. With `to_zero`, those count as zero, whatever they hold."""
-    if _has_kernel(x_RI, g_RO.shape[1]):
+    if _has_kernel(x_RI, g_RO.shape[1], rows):
         torch.add(_stacked_gradients(x_RI, g_RO, rows), 0.0 if to_zero else sums_EOI, out=sums_EOI)
         return
     factors = g_RO.T.split_with_sizes(rows.counts, 1), x_RI.split_with_sizes(rows.counts)
@@ -131,21 +133,24 @@ def add_weight_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows, sums_EOI:
 
 
 def _stacked_gradients(x_RI: Tensor, g_RO: Tensor, rows: SortedRows) -> Tensor:
-    return nn.functional.grouped_mm(g_RO.T, x_RI.contiguous(), offs=rows.ends_E)
+    gradients_EOI = nn.functional.grouped_mm(g_RO.T, x_RI.contiguous(), offs=rows.ends_E)
+    # On a B200, the kernel leaves any values for an expert without rows (github.com/pytorch/pytorch/issues/172439).
+    is_empty_E = rows.ends_E == nn.functional.pad(rows.ends_E[:-1], (1, 0))
+    return gradients_EOI.masked_fill_(is_empty_E[:, None, None], 0.0)
 
 
 def _is_aligned(x: Tensor, outputs: int) -> bool:
     return not any(width * x.element_size() % ALIGNMENT for width in (x.shape[1], outputs))
 
 
-def _has_kernel(x: Tensor, outputs: int) -> bool:
-    return _is_aligned(x, outputs) and accelerator(x.device).groups_products()
+def _has_kernel(x: Tensor, outputs: int, rows: SortedRows) -> bool:
+    return _is_aligned(x, outputs) and len(rows.ends_E) <= MAX_GROUPS and accelerator(x.device).groups_products()
 
 
 def _product(x: Tensor, weights: Sequence[Tensor], rows: SortedRows, *, is_forward: bool) -> Tensor:
     outputs = weights[0].shape[0 if is_forward else 1]
     weights_EOI = None
-    if _has_kernel(x, outputs):
+    if _has_kernel(x, outputs, rows):
         weights_EOI = _as_one_tensor(weights)
         if weights_EOI is None:
             weights_EOI = torch.stack(list(weights))

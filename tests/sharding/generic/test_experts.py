@@ -28,6 +28,16 @@ CHOSEN = torch.tensor([[1, 2], [2, 1], [1, 2], [2, 1], [2, 1]])
 
 @pytest.fixture(params=[False, True], ids=["loop", "grouped_mm"])
 def with_kernel(request, monkeypatch):
+    """As on some GPUs, the kernel does not write the weight gradient of an expert without rows."""
+    usual = torch.nn.functional.grouped_mm
+
+    def grouped_mm(left, right, *, offs):
+        result = usual(left, right, offs=offs)
+        if result.ndim == 3:
+            result[offs.diff(prepend=offs.new_zeros(1)) == 0] = torch.nan
+        return result
+
+    monkeypatch.setattr(torch.nn.functional, "grouped_mm", grouped_mm)
     monkeypatch.setattr(CPU, "groups_products", lambda: request.param)
 
 
