@@ -12,7 +12,7 @@ Legend: N tokens, K experts of each token, R rows (N x K), E experts, D hidden s
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -124,16 +124,14 @@ def _by_expert(module: Any, x_RD: Tensor, rows: _Rows) -> Tensor:
 
 def _inner(module: Any, x_RD: Tensor, rows: _Rows) -> Tensor:
     """Return the input of the experts' last matrix, [R, F]."""
-    inner_RF: Tensor
     if not _takes_sorted_rows(module) and not module.has_gate:
-        inner_RF = module.act_fn(_project(module, "up_proj", x_RD, rows))
-    elif not _takes_sorted_rows(module) and module._apply_gate.__name__ != "_default_apply_gate":
-        inner_RF = module._apply_gate(_project(module, "gate_up_proj", x_RD, rows))
-    else:
-        halves = _products(module, "gate_up_proj", x_RD, rows)
-        gate_RF, up_RF = halves if len(halves) == 2 else _joined(halves).chunk(2, -1)
-        inner_RF = module.act_fn(gate_RF) * up_RF
-    return inner_RF
+        return cast("Tensor", module.act_fn(_project(module, "up_proj", x_RD, rows)))
+    halves = _products(module, "gate_up_proj", x_RD, rows)
+    if not _takes_sorted_rows(module) and module._apply_gate.__name__ != "_default_apply_gate":
+        return cast("Tensor", module._apply_gate(_joined(halves)))
+    # The usual gate needs no copy that joins the halves.
+    gate_RF, up_RF = halves if len(halves) == 2 else _joined(halves).chunk(2, -1)
+    return cast("Tensor", module.act_fn(gate_RF) * up_RF)
 
 
 def _project(module: Any, matrix: str, x: Tensor, rows: _Rows) -> Tensor:
