@@ -2,13 +2,14 @@
 #   tessera plan --config experts_30b.yaml --participants experts_30b.participants.yml
 #   tessera train --config experts_30b.yaml data.source=/data/shards
 #
-# It has 30.5 billion parameters, and a token passes 3.0 billion of them. Each node holds a quarter of the layers with
+# It has 30.5 billion parameters, of which 3.35 billion are active. Each node holds a quarter of the layers with
 # all their experts, and its GPUs split the microbatch and the optimizer's state.
 model:
   config: example:experts_30b  # that is experts_30b.json. Name your own file, a model's folder, or a name on the Hub
 layout:
   stages: 4
   replicas: 1
+  max_model_share: 1.0  # all nodes are yours
 local:
   data_parallel: 8
   dtype: auto

@@ -79,10 +79,9 @@ class Comparison:
             if self._architecture.can_roll_back and not _gives(self._rolled_back, wanted[:, 2:3]):
                 raise UnfitModelError("it keeps something of earlier tokens outside of its cache")
             self._check_lengths(wanted)
-            packed = PassContext(positions=torch.arange(TOKENS).repeat(1, len(ids_BT)))
             return {
                 "id_layers": self._id_layers(),
-                "can_pack": _gives(lambda: self._logits(ids_BT.view(1, -1), context=packed).view_as(wanted), wanted),
+                "can_pack": _gives(self._packed, wanted),
                 "can_roll_back": self._architecture.can_roll_back,
                 "takes_pieces": takes_pieces,
             }
@@ -95,6 +94,19 @@ class Comparison:
         for name, parameter in (pair for stage in self._stages for pair in stage.named_parameters()):
             if not name.startswith(repeated):
                 initializer.value(name, parameter.shape, 0)
+
+    def _packed(self) -> Tensor:
+        """Return the logits of both texts in one row, or NaN if the second depends on the first.
+
+        A narrow recurrent layer may pass on less than TOLERANCE, but its gradient is not exactly zero.
+        """
+        assert self._stages[0].embedding is not None
+        vectors: list[Tensor] = []
+        context = PassContext(positions=torch.arange(TOKENS).repeat(1, len(self._ids_BT)))
+        with torch.enable_grad(), self._stages[0].embedding.register_forward_hook(lambda _, __, y: vectors.append(y)):
+            logits = self._logits(self._ids_BT.view(1, -1), context=context).view(*self._ids_BT.shape, -1)
+            (gradient_1TD,) = torch.autograd.grad(logits[1].square().sum(), vectors)
+        return logits.detach() * (torch.nan if gradient_1TD[0, :TOKENS].any() else 1)
 
     def _check_lengths(self, wanted: Tensor) -> None:
         """Give the last token a far position, which stands for a long text. Raises UnfitModelError."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from sharding.config import ModelConfig
-from sharding.plan.partition import StageSpec
+from sharding.plan.partition import StageSpec, whole_stage
 from sharding.plan.presets import (
     adapter_parameters,
     block_matrices,
     block_parameters,
+    embedding_parameters,
     layer_adapters,
     matrix_parameters,
 )
@@ -23,7 +24,7 @@ def forward_flops(model: ModelConfig, stage: StageSpec, tokens: int) -> int:
     Counted are the matrix products that the model needs, 2 FLOPs for each multiplication and addition. In the causal
     attention, a token attends to itself and those before it. Norms, softmax and activation functions are left out, and
     so is what activation checkpointing computes again: the usual definition of model FLOPs (Chowdhery et al., PaLM,
-    arXiv 2204.02311, appendix B), but with the causal half of the attention only.
+    arXiv 2204.02311, appendix B), but with the causal half of the attention only. Unchosen experts do not count.
     """
     if measured := model.measured(stage.layers):
         others = _adapters(model, stage) + stage.head * model.vocab_size * model.hidden_size
@@ -40,6 +41,11 @@ def backward_cost(model: ModelConfig, stage: StageSpec, tokens: int) -> float:
     """Return the FLOPs of the backward skip those of the forward pass. Frozen weights need no gradient."""
     frozen = 2 * tokens * _matrices(model, stage) if model.lora_rank else 0
     return BACKWARD_COST - frozen / max(1, forward_flops(model, stage, tokens))
+
+
+def active_parameters(model: ModelConfig) -> int:
+    """Return the parameters that a token passes in a mixture of experts: the chosen experts, and all other matrices."""
+    return embedding_parameters(model) + _matrices(model, whole_stage(model))
 
 
 def muon_flops(model: ModelConfig, stage: StageSpec) -> int:

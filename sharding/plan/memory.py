@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import dataclass
 
+from sharding.architecture import LayerCosts
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.frozen_sizes import GPU_TILE, tile_bytes, weight_bytes
@@ -388,8 +389,18 @@ def _blocks_bytes(
 ) -> list[int]:
     """Return what each block of a stage keeps of one token: as it was measured, or by the built-in decoder's
     formula."""
-    measured = [one.kept(work.tokens, is_bf16=size < FP32) for one in model.measured(stage.layers)]
+    measured = [
+        one.kept(work.tokens, is_bf16=size < FP32) + size * _mask_values(model, one, work.tokens)
+        for one in model.measured(stage.layers)
+    ]
     return measured or [_block_bytes(model, local, share, size, on_gpu=on_gpu)] * len(stage.layers)
+
+
+def _mask_values(model: ModelConfig, costs: LayerCosts, tokens: int) -> int:
+    """With document masks, transformers' attention keeps a row of the mask, and keys and values for each query head."""
+    if not (model.mask_documents and costs.cache):
+        return 0
+    return tokens + costs.cache // FP32 * max(0, model.num_heads // model.num_kv_heads - 1)
 
 
 def _block_bytes(model: ModelConfig, local: LocalConfig, share: float, size: int, *, on_gpu: bool) -> int:

@@ -14,7 +14,7 @@ from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 
 
-@pytest.mark.parametrize("family", ["gemma3"])
+@pytest.mark.parametrize("family", ["gemma3", "qwen3_moe", "mixtral", "deepseek_v3"])
 def test_three_stages_with_two_replicas_and_a_kill_equal_the_plain_loop_and_so_does_the_export(family):
     write_files(family)
     plain = plain_run()
@@ -28,7 +28,13 @@ def test_a_resume_needs_only_the_checkpoint_and_may_have_another_layout():
     write_files("gemma3")
     saving = ["layout.replicas=1", "checkpoint.url=saved", "checkpoint.interval=2", "checkpoint.keep_last=9"]
     whole = tessera.testing.simulate(None, [*RUN, *saving, "train.steps=4"])
-    Path("config.json").unlink()
     resuming = ["checkpoint.resume=saved", "checkpoint.resume_commit=2", "layout.stages=2"]
+    write_files("gemma3", head_dim=4)
+    with pytest.raises(tessera.ConfigError, match="has other layers"):
+        tessera.testing.simulate(None, [*resuming, "model.config=config.json"])
+    write_files("gemma3", sliding_window=8)
+    edited = tessera.testing.simulate(None, [*resuming, "model.config=config.json"])
+    assert "sliding_window in model.config" in str(edited.report["events"])
+    Path("config.json").unlink()
     for named in ([], ["model.config=config.json"]):
         assert tessera.testing.simulate(None, [*resuming, *named]).losses == pytest.approx(whole.losses[2:], abs=1e-6)

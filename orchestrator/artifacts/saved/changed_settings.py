@@ -264,6 +264,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
             if new != old and (meaning := _meaning(section, key, before, now)):
                 meaning += _rates(manifest, before, config) if meaning == SCHEDULE else ""
                 yield SettingChanged(f"{section}.{key}", str(old), str(new), meaning)
+    yield from _edited_config(before.get("model", {}), config.model)
     yield from _lost_states(before, now)
     if not has_same_training_samples(manifest, config):
         data = before.get("data", {})
@@ -347,10 +348,20 @@ def _check_architecture(manifest: Manifest, before: dict[str, Any], model: Model
         what = (
             f"{old.model_type} in transformers {before.get('transformers_version')}" if old else "the built-in decoder"
         )
+        remedy = f"Use the same model, with model.implementation={before.get('implementation', 'auto')}"
+        if model.config:
+            remedy = "Leave model.config out, or start a new run without checkpoint.resume"
         raise ConfigError(
-            f"checkpoint.resume: checkpoint {manifest.id.folder} has other layers, those of {what}. Use the same "
-            f"model, with model.implementation={before.get('implementation', 'auto')}."
+            f"checkpoint.resume: checkpoint {manifest.id.folder} has other layers, those of {what}. {remedy}."
         )
+
+
+def _edited_config(before: dict[str, Any], model: ModelConfig) -> Iterator[SettingChanged]:
+    """Yield the values of `model.config` that have changed, although the layers have the same tensors."""
+    if model.is_new_architecture and model.generic and (text := before.get("architecture")):
+        for key, old in parse_architecture(text).config.items():
+            if (new := model.generic.config.get(key, old)) != old:
+                yield SettingChanged(f"{key} in model.config", str(old), str(new), OTHER_VALUE)
 
 
 def _check_codec_ends(manifest: Manifest, before: Settings, model: ModelConfig) -> None:

@@ -88,8 +88,8 @@ class ByteTokenizer:
         return np.frombuffer(document, dtype=np.uint8)
 
     def decode(self, ids: Iterable[int]) -> str:
-        """Return the text, with replacement characters for invalid UTF-8."""
-        return bytes(int(token) for token in ids).decode("utf-8", "replace")
+        """Return the text, with replacement characters for invalid UTF-8. A model's further ids have no text."""
+        return bytes(int(token) for token in ids if token < self.vocab_size).decode("utf-8", "replace")
 
     def dump(self) -> str:
         """Return an empty string, which `restore` recognises."""

@@ -91,7 +91,7 @@ def served_config(
     else:
         train = {"seq_len": SHORTEST, "local_snapshot_interval": 0}  # its files are its snapshot
         named = {"pretrained": base, "adapter": source} if base else {"pretrained": source}
-        layer = {"model": {**named, "lora_rank": 0}, "train": train, "checkpoint": NO_RESUME}
+        layer = {"model": {**named, "config": "", "lora_rank": 0}, "train": train, "checkpoint": NO_RESUME}
     if "layout.replicas" not in given and not given.get("mesh.invitation_dir"):  # `invite` has the usual default
         layer.setdefault("layout", {})["replicas"] = 1
     config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], stored=[verbatim(layer)])

@@ -33,7 +33,9 @@ SHAPE = ("block", "family", "hidden_size", "num_layers", "num_heads", "num_kv_he
 def differences(manifest: Manifest, config: RunConfig) -> list[str]:
     """Return what a checkpoint's run had otherwise, each as `section.key=value` or as "other data"."""
     changed = _changed(manifest, config, (*SECTIONS, "layout"))
-    found = [f"{name}={value}" for name, value in changed.items()]
+    found = [
+        "another architecture" if name == "model.architecture" else f"{name}={value}" for name, value in changed.items()
+    ]
     return found if is_same_corpus(manifest, config) else ["other data", *found]
 
 
@@ -54,7 +56,7 @@ def _changed(manifest: Manifest, config: RunConfig, sections: Collection[str]) -
     for settings in filter(None, (before, now)):  # a resume may have raised or lowered it, to keep the samples
         settings["train"]["validation_microbatches"] = validation_of(settings["train"]).validation_choice[0]
     ignored = set(DERIVED)
-    if config.model.pretrained_hash:  # the same files may be anywhere
+    if config.model.pretrained_hash or config.model.is_new_architecture:  # the same files may be anywhere
         ignored.update(PLACES_OF_WEIGHTS)
     return {
         f"{section}.{key}": value

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from orchestrator.telemetry.format.text import count
 from sharding.architecture import Role
 from sharding.config import ModelConfig
+from sharding.plan.flops import active_parameters
 
 
 def architecture_lines(model: ModelConfig) -> Iterator[str]:
@@ -24,6 +25,8 @@ def architecture_lines(model: ModelConfig) -> Iterator[str]:
     yield f"Its layers: {', '.join(f'{n} × {label} of {size} parameters' for (label, size), n in layers.items())}."
     if found.has_towers:
         yield "Only its text part is trained and served. An export copies the other parts from the pretrained model."
+    if found.has_router and model.layer_costs:
+        yield f"Time follows from the {count(active_parameters(model))} active parameters, and memory from all."
     if found.has_router:
         is_fused = any(one.role is Role.EXPERTS for kind in found.kinds for one in kind.tensors)
         adapters = " The routed experts get no adapters." if model.lora_rank and is_fused else ""

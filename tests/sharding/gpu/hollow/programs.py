@@ -125,6 +125,16 @@ def lab_stage(stage, *settings):
     return on_ranks(spec.local.world_size, run_rank, spec)
 
 
+def experts_stage(file, stage):
+    """Take a stage of a stored config through a step and a validation; see `real_size`."""
+    trust_the_card()
+    import sharding.engine.engine  # noqa: F401 (once for all ranks)
+    from tests.sharding.gpu.hollow.real_size import step_of_experts, stored_spec
+
+    spec = stored_spec(file, int(stage), os.path.abspath("node"))
+    return on_ranks(spec.local.world_size, step_of_experts, spec)
+
+
 def train_on_a_bus(deadline_s):
     """The same with two ranks, whose first collective has this deadline."""
     mock.patch("sharding.engine.process_group.FIRST_COLLECTIVE_S", float(deadline_s)).start()

@@ -7,6 +7,7 @@ import io
 import math
 import os
 import sys
+import time
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +19,7 @@ from actors.shards.memory_fit import most_in_flight, participant_memory
 from actors.steps.shared import effects
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
-from orchestrator.config.loading import load
+from orchestrator.config.loading import from_yaml, load
 from orchestrator.run.participants.specs import participant_spec
 
 RUNS = Path(__file__).parents[4] / "cluster_configs" / "runs"
@@ -34,6 +35,12 @@ def lab_spec(stage, settings, folder):
     trustees = [str(PrivateKey(name).public) for name in ("north", "east", "south", "west")]
     sealed = replace(spec.checkpoint, url=f"{folder}/kept", trustees=trustees, owner=trustees[0])
     return replace(spec, checkpoint=sealed, needs=replace(spec.needs, gpus=1.0))
+
+
+def stored_spec(file, stage, folder):
+    """Return the participant of a stage of a stored config. Loading it anew would count cards before the fork."""
+    spec = participant_spec(from_yaml(Path(file).read_text()), "node", stage, 0, folder)
+    return replace(spec, needs=replace(spec.needs, gpus=1.0))
 
 
 class SparseFile(io.BufferedRandom):
@@ -124,9 +131,7 @@ class Rank:
         else:
             self.engine.forward((1, 0), self.input(), keep=False, labels_BT=self.labels)
 
-    def run(self):
-        from checkpoint.states import joint_state_file
-
+    def step(self):
         with self.phase("passes"):
             self.passes(0)
         with self.phase("update"):
@@ -134,6 +139,11 @@ class Rank:
         with self.phase("validation"):
             self.validate()
         self.stub.hollow_clear_large_memory()
+
+    def run(self):
+        from checkpoint.states import joint_state_file
+
+        self.step()
         saves = [effects.SaveSnapshot(0, 1), effects.SavePart(0, 1, 0, 1)]
         stored = []
         with (
@@ -155,6 +165,23 @@ class Rank:
             "is_whole": self.engine.sums.is_whole,
             "slower": self.engine.slower_way,
         }
+
+
+def step_of_experts(rank, spec):
+    """Take a step, and then the passes of the next one, which have the optimizer's state beside them."""
+    import torch
+
+    def zeros(values, name, shape):  # drawing eight billion values would take each rank two minutes
+        return torch.zeros(tuple(shape), dtype=torch.bfloat16)
+
+    with mock.patch("sharding.model.initial_values.InitialValues.__call__", zeros):
+        built = Rank(rank, spec)
+    built.step()
+    began = time.process_time()
+    with built.phase("next passes"):
+        built.passes(1)
+    sys.stderr.write(f"host time: {time.process_time() - began}\n")
+    return built.found | {"is_whole": built.engine.sums.is_whole, "slower": built.engine.slower_way, "s": time.process_time() - began}
 
 
 def run_rank(rank, spec):
