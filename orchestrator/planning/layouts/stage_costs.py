@@ -81,7 +81,9 @@ UNPACKING = {"int8": 1.1, "int6": 1.2, "published": 1.2, "nf4": 3083 / 2413}
 BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
 EXPERT_PRODUCT_S = 0.00022
-"""The same for the matrix of one expert, or for those of a group of experts."""
+"""The same for one matrix of a group of experts."""
+TRAINED_EXPERT_S = 10e-6
+"""What each trained expert adds to that. With a GPU's grouped kernel, it is half as much."""
 
 
 def mean_round_steps(config: RunConfig) -> float:
@@ -351,17 +353,17 @@ class StageCosts:
             gpu_memory=0.0,
             sent=float(sent),
             received=float(both - sent),
-            microbatch_s=BLOCK_S * len(stage.layers) + EXPERT_PRODUCT_S * self._expert_products(stage),
+            microbatch_s=BLOCK_S * len(stage.layers) + self._experts_s(stage),
         )
 
-    def _expert_products(self, stage: StageSpec) -> int:
-        """Return how many products the experts of a stage start. A GPU computes frozen ones in groups."""
+    def _experts_s(self, stage: StageSpec) -> float:
+        """Return the time to start the experts' products. Trained ones are one group, and frozen ones several."""
         if (architecture := self.model.generic) is None:
-            return 0
+            return 0.0
         experts = [one for layer in stage.layers for one in architecture.kind(layer).matrices if one.experts]
         if not self.model.lora_rank:
-            return sum(one.experts for one in experts)
-        return sum(-(-one.experts // experts_in_a_group(math.prod(one.shape))) for one in experts)
+            return sum(EXPERT_PRODUCT_S + TRAINED_EXPERT_S * one.experts for one in experts)
+        return EXPERT_PRODUCT_S * sum(-(-one.experts // experts_in_a_group(math.prod(one.shape))) for one in experts)
 
     def _flops(self, stage: StageSpec) -> float:
         length = self._train.seq_len

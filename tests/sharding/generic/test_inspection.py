@@ -113,7 +113,7 @@ def test_unlike_layers_are_cut_and_planned_by_their_own_sizes_from_a_config_alon
     plan = plan_json(make_plan(config, "homes.yaml", 0))
     assert list(plan["best"]["layers_per_stage"]) == [4, 1]
     assert f"needs transformers {installed_version()}" in " ".join(plan["notes"])
-    assert "router of its experts is frozen" in " ".join(start_lines(config))
+    assert "routers of its experts learn" in " ".join(start_lines(config))
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 // Where real ranks would hang or corrupt memory, these end with a message: calls that differ, or a buffer outside the card.
 // With HOLLOW_BROKEN_BUS=direct, calls hang unless NCCL_P2P_DISABLE=1, as behind an IOMMU. With `all`, they always do.
 // With HOLLOW_REAL_SIZE, large calls are compared and counted, but move nothing.
+// With HOLLOW_ALONE, only rank 0 runs. The others are taken to give what it gives, and to send nothing that matters.
 // nccl.h would include these three, which need headers that no wheel has.
 #define __CUDA_FP16_H__
 #define __CUDA_BF16_H__
@@ -37,6 +38,7 @@ struct ncclComm {
 namespace {
 using Bytes = std::vector<char>;
 const int POLL_US = getenv("HOLLOW_REAL_SIZE") ? 10'000 : 1000;
+const bool IS_ALONE = getenv("HOLLOW_ALONE");
 constexpr long DEADLINE_POLLS = 200'000;
 constexpr size_t COMMUNICATOR = 600 << 20;  // what one takes on an A100, by NCCL's issue 964
 std::mutex counting;
@@ -109,7 +111,7 @@ std::vector<Bytes> exchange(ncclComm* group, const char* name, size_t count, ncc
   unlink(file_of(group, number - 2, group->rank).c_str());  // all have begun the call after that one
 
   std::vector<Bytes> given(group->size);
-  for (int rank = 0; rank < group->size; rank++) given[rank] = read_call(file_of(group, number, rank), call, rank);
+  for (int rank = 0; rank < group->size; rank++) given[rank] = read_call(file_of(group, number, IS_ALONE ? 0 : rank), call, rank);
   return given;
 }
 
@@ -207,6 +209,7 @@ ncclResult_t ncclSend(const void* in, size_t count, ncclDataType_t type, int pee
 }
 ncclResult_t ncclRecv(void* out, size_t count, ncclDataType_t type, int peer, ncclComm_t group, cudaStream_t) {
   check_buffer("recv", out, bytes_of(count, type));
+  if (IS_ALONE) return ncclSuccess;
   std::string path = file_of(group, group->received[peer]++, peer) + "-to-" + std::to_string(group->rank);
   Bytes given = read_call(path, described("send", count, type, group->rank), peer);
   memcpy(out, given.data(), given.size());

@@ -125,14 +125,12 @@ def lab_stage(stage, *settings):
     return on_ranks(spec.local.world_size, run_rank, spec)
 
 
-def experts_stage(file, stage):
-    """Take a stage of a stored config through a step and a validation; see `real_size`."""
+def experts_stage(stage):
+    """Take one rank of a stage of experts_30b.yaml through a step and a validation; see `real_size`."""
     trust_the_card()
-    import sharding.engine.engine  # noqa: F401 (once for all ranks)
-    from tests.sharding.gpu.hollow.real_size import step_of_experts, stored_spec
+    from tests.sharding.gpu.hollow.real_size import experts_spec, step_alone
 
-    spec = stored_spec(file, int(stage), os.path.abspath("node"))
-    return on_ranks(spec.local.world_size, step_of_experts, spec)
+    return step_alone(experts_spec(int(stage), os.path.abspath("node")))
 
 
 def train_on_a_bus(deadline_s):

@@ -7,7 +7,6 @@ import io
 import math
 import os
 import sys
-import time
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -19,7 +18,7 @@ from actors.shards.memory_fit import most_in_flight, participant_memory
 from actors.steps.shared import effects
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
-from orchestrator.config.loading import from_yaml, load
+from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import participant_spec
 
 RUNS = Path(__file__).parents[4] / "cluster_configs" / "runs"
@@ -37,9 +36,9 @@ def lab_spec(stage, settings, folder):
     return replace(spec, checkpoint=sealed, needs=replace(spec.needs, gpus=1.0))
 
 
-def stored_spec(file, stage, folder):
-    """Return the participant of a stage of a stored config. Loading it anew would count cards before the fork."""
-    spec = participant_spec(from_yaml(Path(file).read_text()), "node", stage, 0, folder)
+def experts_spec(stage, folder):
+    """Return the participant of a stage of experts_30b.yaml."""
+    spec = participant_spec(load([str(RUNS / "experts_30b.yaml")], ["local.device=cuda"]), "node", stage, 0, folder)
     return replace(spec, needs=replace(spec.needs, gpus=1.0))
 
 
@@ -167,21 +166,24 @@ class Rank:
         }
 
 
-def step_of_experts(rank, spec):
-    """Take a step, and then the passes of the next one, which have the optimizer's state beside them."""
+def step_alone(spec):
+    """Let rank 0 take a step with HOLLOW_ALONE, and the next passes, which have the optimizer's state beside them."""
     import torch
 
-    def zeros(values, name, shape):  # drawing eight billion values would take each rank two minutes
+    def zeros(values, name, shape):  # drawing eight billion values would take two minutes
         return torch.zeros(tuple(shape), dtype=torch.bfloat16)
 
-    with mock.patch("sharding.model.initial_values.InitialValues.__call__", zeros):
-        built = Rank(rank, spec)
+    with (
+        mock.patch("sharding.model.initial_values.InitialValues.__call__", zeros),
+        mock.patch("sharding.engine.device_choice.check_bus"),
+        mock.patch("torch.distributed.Store.wait"),
+        mock.patch("sharding.engine.engine.ParameterHash"),  # its ranks would meet over gloo
+    ):
+        built = Rank(0, spec)
     built.step()
-    began = time.process_time()
     with built.phase("next passes"):
         built.passes(1)
-    sys.stderr.write(f"host time: {time.process_time() - began}\n")
-    return built.found | {"is_whole": built.engine.sums.is_whole, "slower": built.engine.slower_way, "s": time.process_time() - began}
+    return built.found | {"is_whole": built.engine.sums.is_whole}
 
 
 def run_rank(rank, spec):
