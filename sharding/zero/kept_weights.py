@@ -6,13 +6,13 @@ from typing import Any
 
 from torch import nn
 
-from sharding.model.generic_stage import GenericStage
 from sharding.parallel.grouped_linear import GroupedLinear
 
 
 def gather_groups(deepspeed: Any, stage: nn.Module) -> None:
-    """Gather the weights of a `GroupedLinear` when it is called, since its layers are not, and likewise those
-    that transformers' modules read from each other.
+    """Gather the weights of a `GroupedLinear` when it is called, since its layers are not.
+
+    The same holds for the parameters that transformers' modules read from each other.
 
     DeepSpeed's leaf modules would do that, too, but their hooks fail in `torch.autograd.grad`.
     """
@@ -20,9 +20,8 @@ def gather_groups(deepspeed: Any, stage: nn.Module) -> None:
         if isinstance(module, GroupedLinear):
             for parameter in module.parameters():
                 deepspeed.zero.register_external_parameter(module, parameter)
-    if isinstance(stage, GenericStage):
-        for reader, parameter in stage.borrowed_parameters():
-            deepspeed.zero.register_external_parameter(reader, parameter)
+    for reader, parameter in getattr(stage, "borrowed_parameters", list)():  # see `GenericStage`
+        deepspeed.zero.register_external_parameter(reader, parameter)
 
 
 def drop_leaf_hooks(optimizer: Any) -> None:
