@@ -63,7 +63,8 @@ def with_vocabulary(model: ModelConfig, vocab_size: int) -> ModelConfig:
     if generic is None or model.is_pretrained or generic.tables[0].shape[0] == vocab_size:
         return dataclasses.replace(model, vocab_size=vocab_size)
     found = _settings(model, generic.config, vocab_size, model.pad_token_id)
-    return dataclasses.replace(model, **found | {"max_positions": model.max_positions})
+    found["max_positions"] = model.max_positions
+    return dataclasses.replace(model, **found)
 
 
 def _source(model: ModelConfig) -> ConfigSource:

@@ -54,12 +54,12 @@ class Initializer:
                 torch.default_generator.manual_seed(seed)
                 for owner, holder in reversed([*self._holders(place)]):
                     owner._init_weights(holder)
-            value = held[attribute].detach().float()
+            drawn: Tensor = held[attribute].detach().float()
         finally:
             held[attribute] = empty
-        if value.isnan().any():
+        if drawn.isnan().any():
             raise UnfitModelError(f"transformers has no initial values for {attribute} of {type(module).__name__}")
-        return value
+        return drawn
 
     def _holders(self, path: str) -> Iterator[tuple[Any, nn.Module]]:
         """Yield each module from the whole model down to this path, after the model that initialises it."""

@@ -58,6 +58,10 @@ class GroupedLinear(nn.ModuleList):
     record: Callable[[Tensor, Tensor, SortedRows], None] | None = None
     """Takes input and output gradient, once `WeightGradients` has set it. Until then torch gets the gradients."""
 
+    def borrowed_parameters(self) -> Iterator[tuple[nn.Module, nn.Parameter]]:
+        """Yield this module with each weight, which ZeRO 3 must gather for it, since the layers are never called."""
+        return ((self, parameter) for parameter in self.parameters())
+
     def weights(self) -> list[Tensor]:
         """Return the weight of each expert."""
         layers: Any = self._modules.values()

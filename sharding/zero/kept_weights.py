@@ -6,22 +6,16 @@ from typing import Any
 
 from torch import nn
 
-from sharding.parallel.grouped_linear import GroupedLinear
-
 
 def gather_groups(deepspeed: Any, stage: nn.Module) -> None:
-    """Gather the weights of a `GroupedLinear` when it is called, since its layers are not.
+    """Gather the weights that a module reads without calling their own modules, as a `GroupedLinear` does.
 
-    The same holds for the parameters that transformers' modules read from each other.
-
-    DeepSpeed's leaf modules would do that, too, but their hooks fail in `torch.autograd.grad`.
+    A method `borrowed_parameters` yields each of them after its reader. DeepSpeed's leaf modules would gather them,
+    too, but their hooks fail in `torch.autograd.grad`.
     """
     for module in stage.modules():
-        if isinstance(module, GroupedLinear):
-            for parameter in module.parameters():
-                deepspeed.zero.register_external_parameter(module, parameter)
-    for reader, parameter in getattr(stage, "borrowed_parameters", list)():  # see `GenericStage`
-        deepspeed.zero.register_external_parameter(reader, parameter)
+        for reader, parameter in getattr(module, "borrowed_parameters", list)():
+            deepspeed.zero.register_external_parameter(reader, parameter)
 
 
 def drop_leaf_hooks(optimizer: Any) -> None:
