@@ -17,9 +17,12 @@ from sharding.architecture import Architecture, Role
 from sharding.generic.library import UnfitModelError, empty_model, library, quietly
 from sharding.pretrained.weights import held_value
 
+HASH_TABLE = ".tid2eid"
+"""DeepSeek-V4's experts for each token id. transformers leaves them to a checkpoint, so all tokens would choose one."""
+
 
 class Initializer:
-    """Gives the parameters of a stage the values that `from_config` would draw for them."""
+    """Gives the parameters of a stage the values that `from_config` would draw for them, but see HASH_TABLE."""
 
     def __init__(self, architecture: Architecture) -> None:
         self._architecture = architecture
@@ -36,9 +39,18 @@ class Initializer:
             drawn = self._drawn(path, (1, *place.shape[-2:]), seed)[0]
         elif tensor.role is Role.PART:
             drawn = torch.split(self._drawn(path, None, seed), tensor.shape[0])[tensor.part]
+        elif path.endswith(HASH_TABLE):
+            drawn = self._hash_table(path, seed)
         else:
             drawn = self._drawn(path, shape if tensor.role is Role.PLAIN else None, seed)
         return held_value(drawn, place)
+
+    def _hash_table(self, path: str, seed: int) -> Tensor:
+        """Return different random experts for each token id."""
+        tokens, chosen = self._model.get_buffer(path).shape
+        experts = len(self._model.get_parameter(path.replace(HASH_TABLE, ".weight")))
+        scores = torch.rand(tokens, experts, generator=torch.Generator().manual_seed(seed), device="cpu")
+        return scores.topk(chosen).indices
 
     def _drawn(self, path: str, shape: Sequence[int] | None, seed: int) -> Tensor:
         """Return the tensor with this name in transformers' model. Without a `shape`, it has its own."""
