@@ -32,14 +32,9 @@ class _FusedAttention(TorchFunctionMode):
     def __init__(self) -> None:
         super().__init__()
         self.flops = 0
-        self.matrix_flops = 0
         self.kept: list[Tensor] = []
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func is nn.functional.linear:
-            self.matrix_flops += 2 * args[0].numel() * len(args[1])
-        elif func is torch.mm:  # an expert's product
-            self.matrix_flops += 2 * args[0].numel() * args[1].shape[1]
         if func is not nn.functional.scaled_dot_product_attention or len(args) < 3:
             return func(*args, **(kwargs or {}))
         q, k, v = args[:3]
@@ -106,4 +101,7 @@ def _measure(shell: Shell, architecture: Architecture, layer: int, tokens: int, 
     kept = {one.untyped_storage() for one in attention.kept}  # the weights among them have a single element
     cached = sum(one.nbytes for one in tree_leaves(vars(cache.inner.layers[layer])) if isinstance(one, Tensor))
     flops = counter.get_total_flops() + attention.flops
-    return flops, attention.matrix_flops, sum(one.nbytes() for one in kept), cached
+    # Counted below `linear`, which DeepSpeed replaces in a process that has used ZeRO 3.
+    by_operation = counter.get_flop_counts().get("Global", {})
+    matrix_flops = sum(by_operation.get(one, 0) for one in (torch.ops.aten.mm, torch.ops.aten.addmm))
+    return flops, matrix_flops, sum(one.nbytes() for one in kept), cached
