@@ -141,6 +141,7 @@ nav:
           - Fine-tuning and clubs: project/benchmarks/studies/fine_tuning.md
           - Faults and scale: project/benchmarks/studies/protocols.md
           - Speed and memory: project/benchmarks/studies/speed.md
+          - Mixtures of experts: project/benchmarks/studies/experts.md
       - Ports and secrets: project/SECURITY.md
       - Changelog: project/CHANGELOG.md
   - Internals:

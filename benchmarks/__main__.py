@@ -25,6 +25,7 @@ scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench large [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench preference [--only FIGURE ...] [--set section.key=value ...] [--json PATH]
 scripts/bench families [--only FIGURE ...] [--family TYPE ...] [--table PAGE] [--repeats N] [--json PATH]
+scripts/bench experts [--only speed|balance] [--device cuda] [--plot FILE] [--repeats N] [--json PATH]
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--only versions feedback] [--corrections N] [--output FOLDER] [--json PATH]
@@ -59,6 +60,7 @@ from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
 from benchmarks.devices import between_ranks, gpu, local
 from benchmarks.drift import command as drift
+from benchmarks.experts import command as experts
 from benchmarks.families import command as families
 from benchmarks.finetune import command as finetune
 from benchmarks.homes import links as homes
@@ -105,6 +107,7 @@ BENCHMARKS = {
     "large": large,
     "preference": preference,
     "families": families,
+    "experts": experts,
     "serve": serve,
     "hostile": hostile,
     "homes": homes,

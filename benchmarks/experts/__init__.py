@@ -1,0 +1,1 @@
+"""`scripts/bench experts`: the speed of trained experts beside transformers, their balance, and what they gain."""
