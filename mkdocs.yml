@@ -109,6 +109,7 @@ nav:
       - Fine-tune: howto/finetune.md
       - Tune on preferences: howto/preference.md
       - Which models work: models.md
+      - Mixtures of experts: experts.md
       - Frozen weights: frozen_weights.md
       - Try a new method: howto/methods.md
       - Try your settings first: howto/trial.md

@@ -29,6 +29,9 @@ BALANCING_BIASES = ("e_score_correction_bias", "expert_bias")
 """transformers' names of the bias by which a router balances its experts without a loss."""
 USUAL_BALANCE = 0.001
 """The rate of that bias in DeepSeek-V3, and the weight of the auxiliary loss in most configs that have one."""
+NEW_MODELS_BALANCE = 0.1
+"""The weight for random routers, which collapse under the usual one; see `scripts/bench experts`. For 48 layers and 8
+experts a token, it is about the 0.01 that Switch Transformer gives each layer."""
 
 
 class Role(StrEnum):
@@ -268,12 +271,15 @@ class Architecture:
         """Whether its family balances the experts by a bias. The others have an auxiliary loss."""
         return any(kind.balancing_bias for kind in self.kinds)
 
-    @property
-    def usual_balance(self) -> float:
-        """The rate of that bias, or the weight that the config gives the auxiliary loss."""
+    def usual_balance(self, *, is_new: bool) -> float:
+        """Return the rate of that bias, or the weight of the auxiliary loss. `is_new`: the weights begin at random."""
+        if self.has_balancing_bias:
+            return USUAL_BALANCE
         text = self.config.get("text_config") or self.config
         weight = text.get("router_aux_loss_coef", text.get("aux_loss_coef"))
-        return USUAL_BALANCE if self.has_balancing_bias or not isinstance(weight, int | float) else float(weight)
+        if isinstance(weight, int | float) and weight != USUAL_BALANCE:  # transformers writes that one by itself
+            return float(weight)
+        return NEW_MODELS_BALANCE if is_new else USUAL_BALANCE
 
     @cached_property
     def with_trained_routers(self) -> Architecture:

@@ -114,7 +114,7 @@ class ModelSettings:
     """Whether the routers of a mixture of experts learn. That is the default, except with LoRA."""
     expert_balance: Annotated[float, Interval(ge=0, le=10)] | None = None
     """With `train_routers`: the weight of the auxiliary loss that balances the experts, or the rate of the bias in a
-    family that has one. Empty: the config's `router_aux_loss_coef`, or 0.001. 0: no balancing."""
+    family that has one. Empty: that of the config, but 0.1 in place of a new model's weight of 0.001. 0: none."""
 
     @property
     def head_size(self) -> int:
@@ -217,7 +217,9 @@ class ModelConfig(CustomLayerFacts, PretrainedFacts, ModelSettings):
         """`expert_balance`, or the family's value; 0 unless routers learn."""
         if self.generic is None or not self.balanced_layers:
             return 0.0
-        return self.generic.usual_balance if self.expert_balance is None else self.expert_balance
+        if self.expert_balance is None:
+            return self.generic.usual_balance(is_new=not self.is_pretrained)
+        return self.expert_balance
 
     @property
     def moves_biases(self) -> bool:

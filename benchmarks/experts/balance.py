@@ -63,16 +63,16 @@ class Arm:
 
 OFF = ("model.expert_balance=0",)
 ARMS = {
-    "auxiliary_loss": Arm("Qwen, default loss", QWEN, BLUE),
+    "auxiliary_loss": Arm("Qwen, loss 0.1", QWEN, BLUE),
     "auxiliary_loss_0.01": Arm("Qwen, loss 0.01", QWEN, "#00806b", settings=("model.expert_balance=0.01",)),
-    "auxiliary_loss_0.1": Arm("Qwen, loss 0.1", QWEN, "#8250df", settings=("model.expert_balance=0.1",)),
+    "auxiliary_loss_0.001": Arm("Qwen, loss 0.001", QWEN, "#8250df", settings=("model.expert_balance=0.001",)),
     "auxiliary_loss_off": Arm("Qwen, off", QWEN, BLUE, "5 3", OFF),
     "auxiliary_loss_dense": Arm("Qwen, dense", DENSE_QWEN, BLUE),
     "bias": Arm("DeepSeek, bias", DEEPSEEK, ORANGE),
     "bias_off": Arm("DeepSeek, off", DEEPSEEK, ORANGE, "5 3", OFF),
     "bias_dense": Arm("DeepSeek, dense", DENSE_DEEPSEEK, ORANGE),
 }
-"""0.01 is the weight of Switch Transformer, and ten times the default of Qwen3-MoE's config."""
+"""0.1 is a new model's default, 0.01 the weight of Switch Transformer, and 0.001 that of Qwen3-MoE's config."""
 
 
 @dataclass(frozen=True)

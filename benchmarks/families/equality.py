@@ -28,7 +28,7 @@ SETTINGS = (
     *("train.steps=5", "train.seq_len=12", "train.microbatch_size=2", "train.num_microbatches=2"),
 )
 LORA = ("model.lora_rank=4", "model.lora_targets=all-linear", "optimizer.lr=0.001")
-FULL = ("optimizer.lr=0.0001",)
+FULL = ("optimizer.lr=0.0001", "model.expert_balance=0")
 SAMPLES = torch.randint(3, 256, (5, 2, 2, 13), generator=torch.Generator().manual_seed(0))
 STEPS = [[(sample[:, :-1].contiguous(), sample[:, 1:].contiguous()) for sample in step] for step in SAMPLES]
 IDS = STEPS[0][0][0]

@@ -17,8 +17,6 @@ from benchmarks.families.tiny_models import auto_class
 from benchmarks.finetune.peer import Batch, train
 from sharding.config import OptimizerConfig
 
-ROUTERS = (".gate.", ".router.")
-
 
 def whole_model(source: Path | str) -> Any:
     """Load a model in fp32. Raises ValueError if its files lack a tensor, or have one that it does not know."""
@@ -37,12 +35,10 @@ def with_adapter(source: Path | str, adapter: Path) -> Any:
 
 
 def fully_trained(source: Path | str) -> Any:
-    """Load a model as a full fine-tuning takes it: with a head of its own, and with frozen routers."""
+    """Load a model as a full fine-tuning takes it: with a head of its own."""
     model = whole_model(source)
     head = model.get_output_embeddings()
     head.weight = nn.Parameter(head.weight.detach().clone())
-    for name, one in model.named_parameters():
-        one.requires_grad_(not any(part in name for part in ROUTERS))
     return model
 
 

@@ -56,7 +56,6 @@ def _table(outcomes: Mapping[str, Outcome]) -> Iterator[str]:
             notes = {
                 "the built-in decoder computes it by default": family in CLASSES,
                 "text part only": found.has_towers,
-                "routers are frozen": found.has_router,
                 f"{found.width // one.model.hidden_size} times the traffic": found.width > one.model.hidden_size,
                 f"the first stage needs {found.id_layers} layers": found.id_layers > 1,
             }

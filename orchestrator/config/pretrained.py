@@ -86,7 +86,7 @@ def generic_defaults(described: str, config: RunConfig, given: Given) -> Given:
     if architecture.has_router and not (model.lora_rank or config.serve.only):
         defaults["model.train_routers"] = True
         if model.train_routers or "model.train_routers" not in given:  # stored, so that a resume keeps it
-            defaults["model.expert_balance"] = architecture.usual_balance
+            defaults["model.expert_balance"] = architecture.usual_balance(is_new=not model.is_pretrained)
     return defaults
 
 

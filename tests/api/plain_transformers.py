@@ -10,6 +10,8 @@ LR = 0.003
 WARMUP = 4
 BIAS_RATE = 0.001
 """That of DeepSeek-V3's paper."""
+BALANCE_WEIGHT = 0.1
+"""The manual's default for a new model."""
 
 
 def load(folder):
@@ -59,7 +61,7 @@ def train(model, steps):
                 loads[router] += loads_of(*routed[router])
             if routers and not biased:
                 balance = sum(switch_loss(*routed[router]) for router in routers) / len(routers)
-                loss = loss + model.config.router_aux_loss_coef * balance
+                loss = loss + BALANCE_WEIGHT * balance
             (loss / len(microbatches)).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()

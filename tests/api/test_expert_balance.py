@@ -76,10 +76,16 @@ def test_a_full_fine_tuning_trains_the_routers_and_lora_does_not():
     result = simulate(None, tuning)
     routers = {name: values for name, values in exported().items() if name.endswith("gate.weight")}
     assert len(routers) == 2 and not any(torch.equal(values, before[name]) for name, values in routers.items())
-    assert result.steps[0].metrics["balance_loss"] > 0.002  # an even load of two experts for each token
+    assert 0.002 < result.steps[0].metrics["balance_loss"] < 0.004  # an even load of two experts a token gives 0.002
     assert not load(None, [*tuning, "model.lora_rank=2"]).model.train_routers
     with pytest.raises(tessera.ConfigError, match="LoRA trains only its adapters"):
         simulate(None, [*tuning, "model.lora_rank=2", "model.train_routers=true"])
+
+
+@pytest.mark.parametrize(("written", "weight"), [(0.001, 0.1), (0.02, 0.02), (0.0, 0.0)])
+def test_a_new_model_has_a_weight_that_balances_unless_its_config_chooses_one(written, weight):
+    write_files("mixtral", router_aux_loss_coef=written)
+    assert load(None, RUN).model.expert_balance == weight
 
 
 def test_a_run_with_frozen_routers_resumes_with_them():
