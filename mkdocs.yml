@@ -137,6 +137,7 @@ nav:
       - Studies:
           - Questions and answers: project/benchmarks/STUDIES.md
           - Nodes that come and go: project/benchmarks/studies/nodes.md
+          - Plans: project/benchmarks/studies/plans.md
           - Open runs: project/benchmarks/studies/open_runs.md
           - Learning over slow links: project/benchmarks/studies/slow_links.md
           - Fine-tuning and clubs: project/benchmarks/studies/fine_tuning.md
