@@ -155,7 +155,10 @@ def _check_routers(model: ModelConfig) -> None:
     if model.train_routers and model.lora_rank:
         raise ConfigError("model.train_routers needs a training of all weights: LoRA trains only its adapters.")
     if model.expert_balance and not model.train_routers:
-        raise ConfigError("model.expert_balance needs a mixture of experts whose routers are trained. Leave it out.")
+        raise ConfigError(
+            f"model.expert_balance={model.expert_balance} needs a mixture of experts whose routers are trained. "
+            "Leave it out."
+        )
 
 
 def _check_steering(config: RunConfig) -> None:

@@ -130,7 +130,7 @@ class Ticket:
         else:
             raise ConfigError(
                 f"This ticket works only with the key that {self.name} has already. A founder starts with `tessera "
-                "train mesh.invitation_dir=FOLDER`, and anybody else needs a line of `tessera ticket`."
+                "train` and its folder as mesh.invitation_dir, and anybody else needs a line of `tessera ticket`."
             )
 
     def _chain_pem(self) -> bytes:
