@@ -48,14 +48,14 @@ def test_preferences_with_frozen_weights_dropout_token_rows_and_checks_give_an_a
     assert relative_error(continued, plain.logits_of(plain.whole_model("base"), ids)) > 0.01
 
 
-def test_rounded_local_steps_and_another_layout_change_all_weights_but_the_routers():
+def test_rounded_local_steps_and_another_layout_change_all_weights_and_the_routers():
     model_folder(write_model("gpt_oss"))
     rounds = ("averaging.interval=2", "averaging.growth=0", "averaging.bits=4", "layout.replicas=2")
     trained(resolved(*FACTS, *rounds, "train.steps=2", "checkpoint.url=first"))
     trained(resolved(*FACTS, "train.steps=3", "layout.stages=3", "checkpoint.resume=first", "checkpoint.url=second"))
     export_model(open_saved_model("second"), Path("tuned"))
     before, after = load_file("base/model.safetensors"), load_file("tuned/model.safetensors")
-    assert all(torch.equal(one, after[name]) == (".router." in name) for name, one in before.items())
+    assert not any(torch.equal(one, after[name]) for name, one in before.items())
 
 
 def test_a_boundary_of_four_residual_streams_is_calibrated_and_encoded():
