@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.steps.recovery import lost_stage
+from actors.steps.club import absent_labs
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.formats import approval
 from orchestrator.club.people.governance import Governance
@@ -166,7 +166,7 @@ def test_two_labs_whose_state_is_gone_name_the_trustees_that_they_need_for_the_c
 
 
 def test_the_world_finds_a_run_that_gives_up_steps_which_a_disk_has(monkeypatch):
-    monkeypatch.setattr(lost_stage, "awaited_disks", lambda *_: {})
+    monkeypatch.setattr(absent_labs, "awaited_disks", lambda *_: {})
     killed_first = replace(LEAVES, blow=Blow.KILL)
     with pytest.raises(Violation, match=r"although the labs' disks have step|a signal has cost steps"):
         occurrences(LabsStory(1, FOUR, (killed_first, ITS_REPLICA_LEAVES), replicas=2))
