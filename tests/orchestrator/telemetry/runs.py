@@ -6,7 +6,7 @@ import math
 import random
 from collections.abc import Iterator
 
-from actors.interface.status import Event, LinkStatus, MeshStatus, ParticipantStatus
+from actors.interface.status import Event, LinkStatus, MeshStatus, ParticipantStatus, RunPhase
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.report.report import Report
 
@@ -88,7 +88,7 @@ def status(members: list[ParticipantStatus], step: int, total: int, events: tupl
     """Return the status that the first participant reports at a step."""
     return MeshStatus(
         run_id="quickstart-7f3a",
-        phase="training",
+        phase=RunPhase.TRAINING,
         step=step,
         total_steps=total,
         commit=step,

@@ -108,7 +108,7 @@ def plan_of(
     slot: int, ballot: int, number: int, train: Mapping[str, Iterable[int]], workers: Iterable[str], step: int = 3
 ) -> Plan:
     """A plan for a run of one stage, whose members are the first letters. `train`: origin -> microbatches."""
-    rows = {
+    rows: dict[int, tuple[int, ...]] = {
         index: (slot, ballot, number, *2 * (ord(peer) - ord("a"),)) for peer, part in train.items() for index in part
     }
     return Plan(slot, ballot, number, step, RouteTable(rows), tuple(workers), ())
