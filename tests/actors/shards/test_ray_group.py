@@ -18,7 +18,7 @@ import pytest
 import ray
 
 from actors.interface.spec import ParticipantSpec
-from actors.shards import ray_group, shard
+from actors.shards import ray_group, shard, shard_actor
 from actors.shards.group import BuiltStage, JobResult, ShardFailedError, ShardLostError, ShardTimes
 from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard import Shard
@@ -50,6 +50,11 @@ class UnconnectedEngine(NumpyEngine):
 
 class LocalShard(ShardClass):  # type: ignore[misc]
     """A ShardActor with the simulation's engine."""
+
+    def __init__(self, *arguments: Any) -> None:
+        # That thread lives as long as its process, and would print into the output of later tests.
+        with mock.patch.object(shard_actor, "keep_logging"):
+            super().__init__(*arguments)
 
     def _build(self) -> BuiltStage:
         engine = self._engine = UnconnectedEngine(self._spec, 0)
