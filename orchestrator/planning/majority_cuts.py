@@ -25,7 +25,7 @@ from orchestrator.planning.majorities.switch_times import AGREEING_S, CutState
 from orchestrator.planning.offers import DeclaredOffer
 from orchestrator.planning.run_plan import TOLERANCE
 from orchestrator.telemetry.format.text import share
-from orchestrator.telemetry.incidents.incident import all_names, names
+from orchestrator.telemetry.incidents.incident import all_names
 from sharding.plan.layer_shares import LayerShares, stage_layers
 
 _CODECS = ("dense", "quantized")
@@ -44,7 +44,7 @@ class Seat:
     box: str
     """The name of the machine."""
     part: int
-    """0, or 1 for the box's second stage in this cut."""
+    """0, or 1 for the box's second stage in this cut. Only a lab's single box has two."""
     cards: int
     """The number of the box's cards, or of its ranks on a processor, that the stage gets: all, or half."""
     degrees: Degrees
@@ -108,12 +108,10 @@ class MajorityCuts:
         return next((cut for cut in self.cuts if cut.labs.issubset(present)), None)
 
 
-def unmet_need(config: RunConfig, boxes: Mapping[str, int]) -> str:
-    """Return the first thing that labs with these numbers of boxes lack for cuts; an empty text if nothing."""
-    crowded = [lab for lab, count in boxes.items() if count > 1]
+def unmet_need(config: RunConfig, labs: Collection[str]) -> str:
+    """Return the first thing that these labs lack for cuts; an empty text if nothing."""
     needs = {
-        f"one node for each lab, unlike {names(crowded) if crowded else ''}": not crowded,
-        f"{_FEWEST_LABS} to {MOST_LABS} labs": _FEWEST_LABS <= len(boxes) <= MOST_LABS,
+        f"{_FEWEST_LABS} to {MOST_LABS} labs": _FEWEST_LABS <= len(labs) <= MOST_LABS,
         "layout.replicas=1": config.layout.replicas == 1,
         "averaging.interval=1": config.averaging.interval == 1,
         "codec.name=dense or quantized": config.codec.name in _CODECS and not config.codec.overrides,
@@ -137,9 +135,9 @@ def majority_cuts(
 
     Args:
         config: of the run. All cuts keep its microbatches, and together its `layout.max_model_share`.
-        offers: the boxes of all labs.
+        offers: the boxes of all labs. Those of one lab have its name as their `person`.
         held: the layers that each lab has held before. They count against its share, and remain among its layers.
-        stages_per_box: 2 if a box may serve two stages, with half of its cards each; otherwise 1.
+        stages_per_box: 2 if a lab's only box may serve two stages, with half of its cards each; otherwise 1.
         with_all_labs: whether the cut with all labs is kept even if fewer of them are faster.
     """
     boxes = [LabBox(offer.person, replace(offer.machine, name=offer.name), offer.ranks) for offer in offers]

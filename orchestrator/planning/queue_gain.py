@@ -10,7 +10,6 @@ from itertools import pairwise
 from actors.interface.config import MeshSettings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.lab_jobs import notice_for
-from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import PlannedParticipant, time_shares
 from orchestrator.planning.majorities.switch_times import AGREEING_S
@@ -55,21 +54,21 @@ class Switching:
     """See `MajorityCuts`."""
 
 
-def _boxes(machines: Sequence[PlannedParticipant]) -> dict[str, int]:
-    firsts = {site: machines[site[0]] for site in sites_of(machines)}
-    return {first.site.name if first.site else first.name: len(site) for site, first in firsts.items()}
+def _labs(machines: Sequence[PlannedParticipant]) -> list[str]:
+    """Return the name of each machine's lab."""
+    return [machine.site.name if machine.site else machine.name for machine in machines]
 
 
 def can_switch(config: RunConfig, machines: Sequence[PlannedParticipant]) -> bool:
     """Whether a founding would accept `layout.majority_cuts` for these labs, if they ask for no replicas."""
-    return not unmet_need(replace(config, layout=replace(config.layout, replicas=1)), _boxes(machines))
+    return not unmet_need(replace(config, layout=replace(config.layout, replicas=1)), set(_labs(machines)))
 
 
 def lack_for_cuts(plan: RunPlan) -> str:
     """Return why a founding would make no cuts; empty if it would. It does so even if replicas are faster."""
     replicas = min(plan.config.layout.replicas, plan.best.layout.replicas)
     config = replace(plan.chosen, layout=replace(plan.chosen.layout, replicas=replicas))
-    return unmet_need(config, _boxes(plan.participants))
+    return unmet_need(config, set(_labs(plan.participants)))
 
 
 def has_cuts(plan: RunPlan) -> bool:
@@ -80,9 +79,9 @@ def has_cuts(plan: RunPlan) -> bool:
 def planned_cuts(plan: RunPlan) -> MajorityCuts:
     """Return the cuts that a founding would make, for labs that `can_switch`."""
     offers = []
-    for machine in plan.participants:
+    for machine, lab in zip(plan.participants, _labs(plan.participants), strict=True):
         ranks = machine.box or Box(1, math.inf)
-        offers.append(DeclaredOffer(machine.name, machine.name, "", 0, machine.flops, machine=machine, ranks=ranks))
+        offers.append(DeclaredOffer(machine.name, lab, "", 0, machine.flops, machine=machine, ranks=ranks))
     uncut = replace(plan.chosen, layout=replace(plan.chosen.layout, stages=1, replicas=1, layers_per_stage=[]))
     return majority_cuts(with_planned_microbatches(uncut, offers), offers)
 
@@ -96,7 +95,7 @@ def switching(plan: RunPlan) -> Switching:
     """Return the figures of labs that `can_switch`."""
     cuts = planned_cuts(plan)
     notice_s = hand_over_notice_s(cuts)
-    shares = dict(zip((machine.name for machine in plan.participants), time_shares(plan.participants), strict=True))
+    shares = dict(zip(_labs(plan.participants), time_shares(plan.participants), strict=True))
     best = plan.best
     best_s = (best.forecast.seconds + best.saving_s) * best.token_factor
     together_s = cuts.cuts[0].cost_s if cuts.cuts else best_s

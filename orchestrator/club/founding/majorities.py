@@ -84,6 +84,8 @@ def _check_switchable(config: RunConfig, training: Training, declared: Sequence[
 
 def lacking_for_cuts(config: RunConfig, training: Training, boxes: Mapping[str, int]) -> str:
     """Return what labs with these numbers of boxes lack to change their cut; an empty text if nothing."""
+    if crowded := [lab for lab, count in boxes.items() if count > 1]:
+        return f"one node for each lab, unlike {names(crowded)}"
     if need := unmet_need(config, boxes):
         return need
     if not config.checkpoint.keepers:

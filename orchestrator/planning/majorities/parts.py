@@ -7,6 +7,7 @@ dominates their sum. Yet of two cuts with an equally slow one, that with fewer a
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
@@ -58,12 +59,14 @@ class LabParts:
 
 
 class Seats:
-    """The participants that the labs' boxes can form: each box as a whole, and its halves.
+    """The participants that the labs' boxes can form: each box as a whole, and the halves of a lab's only box.
+
+    Several boxes of a lab are consecutive stages, so that only the ends of their range use the lab's link.
 
     Args:
         config: of the run. All cuts have its microbatches.
         boxes: of all labs.
-        splits: whether a box may serve two stages.
+        splits: whether a lab's only box may serve two stages.
     """
 
     def __init__(self, config: RunConfig, boxes: Sequence[LabBox], *, splits: bool) -> None:
@@ -72,9 +75,10 @@ class Seats:
         """By the number of the seat."""
         self._forms: dict[str, list[tuple[int, Chain]]] = {lab: [] for lab in self.labs}
         """For each box of a lab, the fastest first: its seat as a whole, and those of its halves."""
+        sizes = Counter(box.lab for box in boxes)
         for box in sorted(boxes, key=lambda box: -box.machine.flops):
             is_divisible = box.ranks.cards > 1 or not box.machine.on_gpu
-            halves = [_half(box)] * 2 if splits and is_divisible else []
+            halves = [_half(box)] * 2 if splits and is_divisible and sizes[box.lab] == 1 else []
             first = len(self.boxes)
             self.boxes += map(_at_site, [box, *halves])
             self._forms[box.lab].append((first, tuple(range(first + 1, len(self.boxes)))))
@@ -110,17 +114,14 @@ class Seats:
         return [(seat, blocks) for seat, blocks in (*found, (chain[-1], end - first)) if blocks]
 
     def _parts_of(self, forms: Sequence[tuple[int, Chain]]) -> LabParts:
-        def chains(some: Sequence[tuple[int, Chain]]) -> list[Chain]:
-            # Two stages on half the cards each can be faster than one, whose gradients would not fit.
-            halved = tuple(seat for whole, halves in some for seat in halves or (whole,))
-            return [tuple(whole for whole, _ in some), halved]
-
-        whole = self._part(chains(forms), line_share=1.0)
-        if len(forms) > 1:
-            return LabParts(whole, (self._part(chains(forms[::2]), 0.5), self._part(chains(forms[1::2]), 0.5)))
-        if halves := forms[0][1]:
-            return LabParts(whole, (self._part([halves[:1]], 0.5), self._part([halves[1:]], 0.5)))
-        return LabParts(whole, None)
+        boxes = tuple(whole for whole, _ in forms)
+        halves = forms[0][1]
+        # Two stages on half the cards each can be faster than one, whose gradients would not fit.
+        whole = self._part([boxes, halves] if halves else [boxes], line_share=1.0)
+        divided = halves or boxes
+        if len(divided) == 1:
+            return LabParts(whole, None)
+        return LabParts(whole, (self._part([divided[::2]], 0.5), self._part([divided[1::2]], 0.5)))
 
     def _part(self, chains: Sequence[Chain], line_share: float) -> Part:
         costs = np.minimum.reduce([self._chain_costs(chain) for chain in chains])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from dataclasses import replace
-from itertools import combinations, permutations
+from itertools import combinations, groupby, permutations
 
 import pytest
 
@@ -100,6 +100,23 @@ def test_every_majority_of_an_even_number_of_labs_has_a_cut(labs):
     found = majority_cuts(config, offers)
     assert_sound(config, offers, found)
     assert not found.without_cut and found.needed_limit is None
+
+
+def test_the_nodes_of_a_lab_are_consecutive_stages_and_save_side_by_side():
+    wide = ["hidden_size=5120", "num_layers=64", "num_heads=40", "intermediate_size=27648"]
+    centre = [replace(BOX, gpu="h100", gpus=4)] * 4
+    config, offers = club([centre] * 4, settings=[*LLAMA, *(f"model.{size}" for size in wide)])
+    found = majority_cuts(config, offers)
+    assert_sound(config, offers, found)
+    assert not found.without_cut and len(found.cuts[0].seats) == 16
+    for cut in found.cuts:
+        assert len({seat.box for seat in cut.seats}) == len(cut.seats)
+        ranges = Counter(lab for lab, _ in groupby(seat.lab for seat in cut.seats))
+        assert max(ranges.values()) <= 2
+    # Each node writes its quarter twice, at 500 MB/s, and the copy passes the lab's link. The head's node has more.
+    everybody = found.cuts[0]
+    even_s = 2 * everybody.state_bytes / 4 / 500e6 + everybody.state_bytes / 1.25e9
+    assert even_s < everybody.save_s < 1.25 * even_s
 
 
 @pytest.mark.parametrize(("count", "least"), [(3, 2 / 3), (5, 3 / 5), pytest.param(7, 4 / 7, marks=pytest.mark.large)])
