@@ -296,6 +296,8 @@ class RunInvariants:
         """(Stage, timeline, step) -> the average that was applied first, and its clip factor."""
         self._parameters: dict[tuple[int, int, int], str] = {}
         """(Stage, timeline, commit) -> hash of the parameters."""
+        self._held: dict[tuple[int, int], Values] = {}
+        """(Timeline, commit) -> the parameters of all stages."""
         self._checks_values = bool(reference.commits)
         self._rounds = RoundOracle(spec, broken) if spec.averaging.has_local_steps and self._checks_values else None
         self._tolerance = ROUNDED_TOLERANCE.get(spec.averaging.bits, TOLERANCE)
@@ -475,7 +477,20 @@ class RunInvariants:
                 self._broken(f"step {record.step}: replicas of stage {stage} held {len(hashes)} different parameters")
         if self._rounds is None and self._checks_values and not self._spec.codec_steps.scores(record.step):
             self._near(record.step, "loss", record.loss, self._reference(changes).losses[record.step])
-            self._near(record.step, "gradient norm", record.grad_norm, self._reference(changes).norms[record.step])
+            self._check_norm(record, participant.context.decision.rollbacks[: record.era], self._reference(changes))
+
+    def _check_norm(self, record: CommitRecord, rollbacks: Returns, reference: Reference) -> None:
+        """A norm is that of the reference, or that of the exact gradient at the parameters that the run has held.
+
+        In 100 steps float32 parameters drift by 7e-7, also in one process, and some batches' norms amplify that 16
+        times. `holds` compares those parameters with the reference.
+        """
+        wanted = reference.norms[record.step]
+        held = self._held.get((timeline_of(rollbacks, record.step), record.step), {})
+        is_near = math.isclose(record.grad_norm or 0.0, wanted, rel_tol=self._tolerance)
+        if not is_near and held.keys() == reference.commits[0].keys():
+            wanted = reference.norm_at(record.step, _exact(held))
+        self._near(record.step, "gradient norm", record.grad_norm, wanted)
 
     def _reference(self, changes: tuple[Change, ...]) -> Reference:
         if changes not in self._references:
@@ -505,6 +520,7 @@ class RunInvariants:
         digest = engine.parameter_hash()
         if self._parameters.setdefault((stage, timeline_of(rollbacks, commit), commit), digest) != digest:
             self._broken(f"{name} holds other bits of commit {commit} than its replicas")
+        self._held.setdefault((timeline_of(rollbacks, commit), commit), {}).update(engine.values())
         if self._rounds is not None and commit == self._spec.checkpoint.first_commit > 0:
             self._rounds.resumed(engine)
         changes = participant.context.decision.changes if participant is not None else ()

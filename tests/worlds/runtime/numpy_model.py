@@ -10,7 +10,8 @@ Legend: B batch, T tokens, D width, V vocabulary.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -160,6 +161,8 @@ class Reference:
     """Norm of every step's gradient, before clipping."""
     validation: list[float]
     """Mean loss of every commit over the held-out microbatches."""
+    norm_at: Callable[[int, Values], float] = lambda step, values: math.nan
+    """Returns the norm of a step's gradient at other parameters."""
 
 
 def reference(spec: ParticipantSpec, tokens: TokenSource, changes: tuple[Change, ...] = ()) -> Reference:
@@ -177,9 +180,10 @@ def reference(spec: ParticipantSpec, tokens: TokenSource, changes: tuple[Change,
     commits = [dict(values)] * (scoring + 1)
     validation = [held_out(values, spec, tokens)] * (scoring + 1)
     steering = spec.steering.after(changes)
-    for step in range(steering.newest.train.steps):
+
+    def differentiate(step: int, values: Values) -> tuple[float, Values, float]:
+        """Return the loss, the gradient and its norm."""
         train = steering.at(step).train
-        config = steering.at(step).optimizer
         total: Values = {name: np.zeros_like(array) for name, array in values.items()}
         loss_sum = 0.0
         scale = 1.0 if train.has_pairs else StepSamples(tokens, train).scale(step, Purpose.TRAIN)
@@ -191,14 +195,20 @@ def reference(spec: ParticipantSpec, tokens: TokenSource, changes: tuple[Change,
                 total[name] += gradient * scale / train.num_microbatches
             loss_sum += loss * scale
         norm = float(np.sqrt(sum(float((gradient**2).sum()) for gradient in total.values())))
+        return loss_sum / train.num_microbatches, total, norm
+
+    for step in range(steering.newest.train.steps):
+        train = steering.at(step).train
+        config = steering.at(step).optimizer
+        loss, total, norm = differentiate(step, values)
         factor = min(1.0, config.max_grad_norm / norm) if config.max_grad_norm else 1.0
         clipped = {name: gradient * factor for name, gradient in total.items()}
         sgd(values, momenta, clipped, config, step, train.steps)
-        losses.append(loss_sum / train.num_microbatches)
+        losses.append(loss)
         commits.append(dict(values))
         norms.append(norm)
         validation.append(held_out(values, spec, tokens))
-    return Reference(losses, commits, norms, validation)
+    return Reference(losses, commits, norms, validation, lambda step, held: differentiate(step - scoring, held)[2])
 
 
 def held_out(values: Values, spec: ParticipantSpec, tokens: TokenSource) -> float:
