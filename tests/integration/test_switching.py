@@ -160,6 +160,23 @@ def test_drawn_stories(seed):
         play(Player(world, story_of(seed)))
 
 
+def test_a_seed_replays():
+    def beginning():
+        with LifeWorld(0) as world:
+            player = Player(world, Story(0))
+            player.begin()
+            player.play_until(lambda: player.step >= 2)
+            return world.machines[NORTH.name].notice, world.kernel.events, world.kernel.rng.getstate()
+
+    assert beginning() == beginning()
+
+
+@pytest.mark.large
+def test_a_norm_that_amplifies_the_rounding_of_float32_breaks_nothing():
+    with LifeWorld(1_705_113) as world:
+        play(Player(world, story_of(1_705_113)))
+
+
 def test_the_trace_shows_what_the_labs_say_at_a_switch():
     with playing(Story(10, (Strike("north", 5),), steps=30)) as player:
         player.play_until(lambda: len(player.trained) == 3)

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 
+from checkpoint.format.hashing import digest
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import FileInfo, Store
@@ -95,6 +96,15 @@ def _counted_keys(world: MachineWorld) -> Replacements:
     return {"checkpoint.sealing.shares.KeySet.combine": counted}
 
 
+def _without_folder(world: MachineWorld) -> Replacements:
+    """A founding has the hash of the host's settings, whose paths lie in a folder with a random name.
+
+    The hashes of the log's files follow from it, and they decide which lists the keepers exchange.
+    """
+    name = world.folder.name.encode()
+    return {"orchestrator.club.founding.hosting.digest": lambda data: digest(data.replace(name, b""))}
+
+
 def _read(store: Store, full: str, start: int, stop: int) -> bytes:
     with open(full, "rb", buffering=0) as file:
         return os.pread(file.fileno(), max(0, stop - start), start)
@@ -126,7 +136,7 @@ def simulated_commands(world: MachineWorld) -> Iterator[None]:
     with ExitStack() as stack:
         stack.enter_context(patch.dict(os.environ, folders))
         stack.enter_context(repeatable_sealing(world.seed))
-        replaced = _clocks(world) | _keys(world.seed) | _counted_keys(world) | LOCAL_FILES
+        replaced = _clocks(world) | _keys(world.seed) | _counted_keys(world) | _without_folder(world) | LOCAL_FILES
         for name, value in replaced.items():
             stack.enter_context(patch(name, value))
         yield
