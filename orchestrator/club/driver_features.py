@@ -14,8 +14,9 @@ from orchestrator.artifacts.trustee.sealed_run import owner_key
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.earlier_cuts import EarlierCuts
 from orchestrator.club.folder.missed_records import MissedRecords
-from orchestrator.club.folder.wanted_scores import WantedScores, standing_grant
+from orchestrator.club.folder.wanted_scores import WantedScores, head_holders, standing_grant
 from orchestrator.club.log.run_rules import training_timeline
+from orchestrator.club.switching.cuts import approved_plan
 from orchestrator.club.trustees.answering import member_trustee
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.inference.evaluation.scheduled import Evaluations
@@ -78,13 +79,14 @@ class ClubEvaluations(Evaluations):
         config = context.config
         club = ClubFolder.at(config.site.folder)
         self._training = config.checkpoint.first_timeline if club is None else training_timeline(club.notice)
+        self._head_holders = 1 if club is None else head_holders(club.notice, approved_plan(club))
         super().__init__(context, lambda: str(standing_grant(config.site.folder, self._training)))
 
     def begin(self, config: RunConfig, genesis: Genesis | None) -> None:
         """A head that is public needs no budget."""
         super().begin(config, genesis)
         if self._job.grant:
-            self._wanted = WantedScores.of(config, self._training)
+            self._wanted = WantedScores.of(config, self._training, self._head_holders)
 
     def status(self, status: MeshStatus) -> None:
         """An evaluation that has become due meanwhile starts at once."""

@@ -13,6 +13,8 @@ from actors.club.agreed_file import Agreed
 from actors.inference.serving.grants import LARGEST_SHARE, Grant
 from actors.transport.security.identity import Identity
 from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.club.formats.labs import LabsPlan
+from orchestrator.club.formats.notice import Notice
 from orchestrator.config.run_config import RunConfig
 
 WANTED = "wanted-scores.json"
@@ -27,6 +29,15 @@ def standing_grant(folder: Path, run: int) -> Grant:
     return Grant("", "", 0, "", 0, blake3(secret).digest(16))
 
 
+def head_holders(notice: Notice, plan: LabsPlan | None) -> int:
+    """Return how many machines hold the last stage, in any of a plan's cuts. Each counts a budget for itself."""
+    holders = set()
+    for founders in (notice.founders, *(cut.founders for cut in (plan.cuts if plan else ()))):
+        last = max((founder.stage for founder in founders), default=0)
+        holders |= {founder.peer_id for founder in founders if founder.stage == last}
+    return max(1, len(holders))
+
+
 @dataclass(frozen=True)
 class WantedScores:
     """The budget that a member asks for."""
@@ -38,9 +49,9 @@ class WantedScores:
     tokens: int
 
     @staticmethod
-    def of(config: RunConfig, run: int) -> WantedScores:
-        """Return the largest budget that does not endanger the head of a resolved config's model."""
-        tokens = int(LARGEST_SHARE * config.model.vocab_size * config.model.hidden_size)
+    def of(config: RunConfig, run: int, holders: int) -> WantedScores:
+        """Return the largest budget that does not endanger a resolved config's head, also if all holders spend it."""
+        tokens = int(LARGEST_SHARE * config.model.vocab_size * config.model.hidden_size / holders)
         return WantedScores(run, standing_grant(config.site.folder, run).id, max(tokens, FEWEST_TOKENS))
 
     @staticmethod

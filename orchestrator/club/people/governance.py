@@ -30,6 +30,7 @@ from orchestrator.artifacts.trustee.stored_runs import endorsement_text
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed, mark_approved
+from orchestrator.club.folder.wanted_scores import head_holders
 from orchestrator.club.formats.approval import approval_code, approval_lines
 from orchestrator.club.formats.charters import change_lines, trustee_name
 from orchestrator.club.formats.versions import VersionState
@@ -161,7 +162,7 @@ def run_change_lines(state: ClubState, change: log.SetSettings | log.AllowScores
     lines = [f"{change.name} may have {change.tokens:,} scores of tokens, to evaluate the model while it trains."]
     settings = state.notice.settings
     head = settings.get("model.vocab_size", 0) * settings.get("model.hidden_size", 0)
-    total = sum(budget.tokens for budget in with_budget(state, change).scores)
+    total = head_holders(state.notice, state.labs) * sum(budget.tokens for budget in with_budget(state, change).scores)
     if total > LARGEST_SHARE * head:
         lines.append(f"Warning: {total:,} scores in all can give away much of the head, with its {head:,} parameters.")
     return lines

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import astuple
+from pathlib import Path
 
 from pydantic import TypeAdapter
 
@@ -21,6 +23,22 @@ from orchestrator.club.versions.contributions import Contributions, State
 OPEN_REQUESTS = "open-requests.json"
 """The file in a member's folder with the open requests that she has made or agreed to, as codes by their hashes."""
 _CODES = TypeAdapter(dict[str, str])
+TOLD = "told.json"
+"""The file in a member's folder with the keys of the agreements that she has heard of."""
+_KEYS = TypeAdapter(set[str])
+
+
+def _agreements(state: ClubState) -> Iterator[tuple[str, str]]:
+    """Yield a key for each agreement that a state shows, and its sentences."""
+    for number, charter in enumerate(state.charters):
+        if number and charter.entry != 1:  # that one only takes over what they have had
+            yield f"charter {number}", " ".join(change_lines(state.charters[:number], charter))
+    changes: list[SetSettings | AllowScores] = [*state.settings, *state.scores]
+    for change in changes:
+        yield str(astuple(change)), run_change_lines(state, change)[0]
+    for version in state.versions:
+        if version.state is VersionState.FORGOTTEN:
+            yield f"forgotten {version.number}", f"The club forgets version {version.number}."
 
 
 class News:
@@ -32,7 +50,8 @@ class News:
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say
-        self._state: ClubState | None = None
+        self._told: set[str] | None = None
+        """What `TOLD` has, once it is read."""
         self._asked: set[str] = set()
         self._own: dict[str, str] | None = None
         """What `OPEN_REQUESTS` has, once it is read."""
@@ -40,7 +59,7 @@ class News:
 
     def tell(self, club: ClubFolder, club_log: ClubLog) -> None:
         """Say what is new since the last call. Raises ValueError, OSError."""
-        self._tell_entries(club_log.state)
+        self.tell_agreements(club.folder, club_log.state)
         self._tell_outcomes(club, club_log)
         rules = Governance(club, club_log)
         if (refusal := rules.own_refusal()) and refusal not in self._asked:
@@ -55,20 +74,19 @@ class News:
         if club.notice.settings.get("checkpoint.keepers"):
             self._tell_files(Contributions(club, club_log))
 
-    def _tell_entries(self, state: ClubState) -> None:
-        before = self._state or state
-        self._state = state
-        for number in range(len(before.charters), len(state.charters)):
-            if state.charters[number].entry != 1:  # that one only takes over what they have had
-                lines = change_lines(state.charters[:number], state.charters[number])
-                self._say(f"The trustees have agreed. {' '.join(lines)}")
-        changes: list[SetSettings | AllowScores] = [*state.settings, *state.scores]
-        for change in changes:
-            if change not in before.settings and change not in before.scores:
-                self._say(f"The trustees have agreed. {run_change_lines(state, change)[0]}")
-        for earlier, version in zip(before.versions, state.versions, strict=False):
-            if version.state is VersionState.FORGOTTEN and earlier.state is not version.state:
-                self._say(f"The trustees have agreed. The club forgets version {version.number}.")
+    def tell_agreements(self, folder: Path, state: ClubState) -> None:
+        """Say what is agreed since any command last looked, as a lab's command starts anew at each switch."""
+        agreements = dict(_agreements(state))
+        if self._told is None:
+            with contextlib.suppress(OSError, ValueError):  # then the member is new, and needs no history
+                self._told = _KEYS.validate_json((folder / TOLD).read_bytes())
+        for key, text in agreements.items():
+            if self._told is not None and key not in self._told:
+                self._say(f"The trustees have agreed. {text}")
+        if self._told != agreements.keys():
+            self._told = set(agreements)
+            with contextlib.suppress(OSError), atomic_write(folder / TOLD) as file:
+                file.write(_KEYS.dump_json(self._told))
 
     def _tell_outcomes(self, club: ClubFolder, club_log: ClubLog) -> None:
         signers = [club_log.identity.peer_id, *(str(one.key.public) for one in local_keys(club.folder))]
@@ -89,7 +107,7 @@ class News:
                 self._say(f"{request} has changed nothing. It has waited too long. Ask again.")
             elif settled.problem:
                 self._say(f"{request} has changed nothing. {settled.problem}")
-            elif is_first_look:  # otherwise `_tell_entries` has said what it has changed
+            elif is_first_look:  # otherwise it is enough that `tell_agreements` has said what it has changed
                 self._say(f"{request} was carried out while this machine was off.")
         if codes != self._own:
             with contextlib.suppress(OSError), atomic_write(club.folder / OPEN_REQUESTS) as file:

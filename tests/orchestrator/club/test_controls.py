@@ -10,11 +10,14 @@ from types import SimpleNamespace
 import pytest
 
 from actors.club.agreed_file import Agreed
+from actors.membership.view import Member
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.wanted_scores import WantedScores, head_holders
 from orchestrator.club.log.changes import AllowScores, SetSettings
 from orchestrator.club.log.rules import NotReadyError, fold
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.people.governance import run_change_lines
+from orchestrator.club.people.news import TOLD, News
 from tests.orchestrator.club.test_governance import approve, order
 from tests.orchestrator.club.test_log import club, signed
 from tests.releases.clubs import PEOPLE, site_folder
@@ -25,7 +28,7 @@ RUN = 7
 @pytest.fixture
 def training(monkeypatch):
     head = {"model.vocab_size": 100, "model.hidden_size": 10}
-    notice = SimpleNamespace(in_training=1, first_timeline=RUN, settings=head, labs=None)
+    notice = SimpleNamespace(in_training=1, first_timeline=RUN, settings=head, labs=None, founders=())
     notice.data = SimpleNamespace(fingerprint="f" * 32)
     monkeypatch.setattr(ClubState, "notice", notice)
     return club()
@@ -82,6 +85,36 @@ def test_trustees_are_warned_when_all_budgets_together_endanger_the_head(trainin
     state = agreed(training, first)
     assert "Warning" not in " ".join(run_change_lines(state, replace(first, tokens=100)))
     assert "Warning" in " ".join(run_change_lines(state, AllowScores(RUN, "Ada", "second", 60)))
+
+
+def test_a_budget_counts_once_for_each_lab_that_holds_the_head_in_some_cut(training, tmp_path, monkeypatch):
+    def cut(*labs):
+        return SimpleNamespace(founders=[Member(lab, lab, stage, "") for stage, lab in enumerate(labs)])
+
+    training.notice.founders = cut("a", "b", "c", "d").founders
+    plan = SimpleNamespace(cuts=[cut("a", "b", "c"), cut("b", "c", "d"), cut("a", "c", "d")])
+    monkeypatch.setattr(type(training), "labs", plan)
+    assert head_holders(training.notice, plan) == 2
+    assert "Warning: 120 scores" in " ".join(run_change_lines(training, AllowScores(RUN, "Bo", "first", 60)))
+    config = SimpleNamespace(
+        model=SimpleNamespace(vocab_size=100_000, hidden_size=4000), site=SimpleNamespace(folder=tmp_path)
+    )
+    assert WantedScores.of(config, RUN, 2).tokens == 20_000_000
+
+
+def test_a_command_that_starts_again_tells_what_was_agreed_meanwhile_once(training, tmp_path):
+    def told_by_a_new_command(state):
+        lines = []
+        News(lines.append).tell_agreements(tmp_path, state)
+        return lines
+
+    state = agreed(training, change({"train.steps": 9}))
+    assert told_by_a_new_command(state) == [], "a newcomer needs no history"
+    state = agreed(state, change({"optimizer.lr": 0.1}, follows=1))
+    assert told_by_a_new_command(state) == ["The trustees have agreed. The run gets optimizer.lr=0.1."]
+    assert told_by_a_new_command(state) == []
+    (tmp_path / TOLD).write_text("[")
+    assert told_by_a_new_command(state) == []
 
 
 @pytest.mark.slow
