@@ -438,7 +438,7 @@ class CodecConfig(CodecSettings):
 
     def at(self, boundary: int) -> CodecConfig:
         """Return the settings of the boundary between stage `boundary` and the next one, without `overrides`."""
-        return apply_overrides(self, {f"boundary-{boundary}"})
+        return apply_overrides(self, {f"boundary-{boundary}"}) if self.overrides else self
 
 
 DENSE = CodecConfig(name="dense")

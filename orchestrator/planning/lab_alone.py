@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import product
+from functools import cached_property
+from typing import Final, NamedTuple
 
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
@@ -29,7 +30,10 @@ CARDS_IN_FLIGHT = (6, 8, 10, 12, 0)
 """The same for known cards, which recompute only the blocks for which they have no room."""
 PLACEMENTS = 3
 """The number of placements for which batches, codecs and averages are compared."""
-BITS = (32, 8)
+FINALISTS = 4
+"""This many combinations of a model and a division of the cards are searched in full, after a rough estimate of all."""
+EXACT_BITS: Final = 32
+ROUNDED_BITS: Final = 8
 """Rounding to 8 bits has cost no measurable loss, between stages or in averages. So the lab may use it, too."""
 SIZES = (1.0, 0.7)
 """The models that are planned, relative to the best by the law alone. A smaller one may fit without recomputation."""
@@ -75,15 +79,24 @@ def best_alone(
     closed = _among_friends(replace(plan.chosen, codec=plan.config.codec))
     has_boxes = any(machine.is_lab for machines in choices for machine in machines)
     models = [plan.costs.model] if keeps_run else _models(plan, _SIZES_OF_BOXES if has_boxes else SIZES)
-    estimates = []
-    for machines in choices:
-        trainings = [_best_training(plan, replace(closed, model=model), machines, keeps_run) for model in models]
-        estimates.append((*min(trainings, key=lambda pair: pair[0], default=(math.inf, closed)), machines))
+    trainings = [
+        _Training(plan, ways, machines, keeps_batch=keeps_run)
+        for machines in choices
+        for model in models
+        for ways in _ways_to_fit(replace(closed, model=model), machines)
+    ]
+    if len(trainings) > FINALISTS:
+        trainings = sorted(trainings, key=_Training.rough_seconds)[:FINALISTS]
     best = None
-    for seconds, config, machines in sorted(estimates, key=lambda estimate: estimate[0]):
+    simulated = []
+    for training in sorted(trainings, key=lambda training: training.best.seconds):
+        seconds, config = training.best
         if seconds == math.inf or (best is not None and seconds > (1 + ESTIMATE_ERROR) * best.days * DAY_S):
             break
-        if (alone := _simulated(plan, config, machines)) and (best is None or alone.days < best.days):
+        if training.machines in simulated:  # the estimate errs alike for the same machines
+            continue
+        simulated.append(training.machines)
+        if (alone := _simulated(plan, config, training.machines)) and (best is None or alone.days < best.days):
             best = alone
     return best
 
@@ -177,48 +190,76 @@ def _tokens(plan: RunPlan, config: RunConfig) -> float:
     return scaling_law.tokens_for(plan.loss(), parameter_count(config.model), step_tokens(config))
 
 
-def _best_training(
-    plan: RunPlan, closed: RunConfig, machines: Sequence[PlannedParticipant], keeps_batch: bool
-) -> tuple[float, RunConfig]:
-    """Return about the least seconds in which a model reaches the plan's loss, and the config for that."""
-    found = []
-    for ways in _ways_to_fit(closed, machines):
+class _Estimate(NamedTuple):
+    """About the seconds in which a config reaches the plan's loss."""
+
+    seconds: float
+    config: RunConfig
+
+
+class _Training:
+    """One model on one division of the lab's cards, and the search for its batch, codec and averages.
+
+    Args:
+        plan: whose loss it has to reach.
+        ways: a group of `_ways_to_fit`.
+        machines: the participants that the cards form.
+        keeps_batch: whether the lab has to keep the plan's batch.
+    """
+
+    def __init__(
+        self, plan: RunPlan, ways: Sequence[RunConfig], machines: Sequence[PlannedParticipant], *, keeps_batch: bool
+    ) -> None:
+        self.machines = machines
+        self._plan = plan
+        self._ways = ways
+        self._keeps_batch = keeps_batch or ways[0].model.is_pretrained
         # Searching takes most of the time, and the best placements hardly depend on what is tried below.
-        placements = best_placements(ways[-1], machines, PLACEMENTS)
-        found.append(_best_batch(plan, ways, machines, placements, keeps_batch))
-    return min(found, key=lambda pair: pair[0])
+        self._placements = best_placements(ways[-1], machines, PLACEMENTS)
+        self._known: dict[tuple[int, int, str], _Estimate] = {}
+
+    def rough_seconds(self) -> float:
+        """Return the seconds with the usual number of microbatches in flight, at a third of the cost of `best`."""
+        return self._with_best_batch(self._estimate(self._ways[-1])).seconds
+
+    @cached_property
+    def best(self) -> _Estimate:
+        """The result of the search."""
+        batch = self._with_best_batch(self._soonest(self._ways)).config.train.num_microbatches
+        config = self._soonest(_with_batch(way, batch) for way in self._ways).config
+        return self._soonest([replace(config, codec=replace(config.codec, name="dense")), config])
+
+    def _with_best_batch(self, best: _Estimate) -> _Estimate:
+        """A smaller batch learns more from each token, but fills and drains the pipeline more often."""
+        while not self._keeps_batch and (microbatches := best.config.train.num_microbatches) > 1:
+            halved = self._estimate(_with_batch(best.config, microbatches // 2))
+            if halved.seconds >= best.seconds:
+                break
+            best = halved
+        return best
+
+    def _soonest(self, configs: Iterable[RunConfig]) -> _Estimate:
+        return min(map(self._estimate, configs), key=lambda estimate: estimate.seconds)
+
+    def _estimate(self, config: RunConfig) -> _Estimate:
+        """Return that of a config with the better kind of averages. Only replicas gain by rounding them."""
+        key = (config.train.max_in_flight, config.train.num_microbatches, config.codec.name)
+        if key not in self._known:
+            replicated = {one: size for one, size in self._placements.items() if max(map(len, one.groups)) > 1}
+            estimates = [self._with_bits(config, EXACT_BITS, self._placements)]
+            if replicated:
+                estimates.append(self._with_bits(config, ROUNDED_BITS, replicated))
+            self._known[key] = min(estimates, key=lambda estimate: estimate.seconds)
+        return self._known[key]
+
+    def _with_bits(self, config: RunConfig, bits: int, placements: Mapping[Placement, int]) -> _Estimate:
+        config = replace(config, averaging=replace(config.averaging, bits=bits))
+        step_s = least_estimate(config, self.machines, placements)
+        return _Estimate(step_s * _tokens(self._plan, config) / step_tokens(config), config)
 
 
-def _best_batch(
-    plan: RunPlan,
-    ways: Sequence[RunConfig],
-    machines: Sequence[PlannedParticipant],
-    placements: Sequence[Placement],
-    keeps_batch: bool,
-) -> tuple[float, RunConfig]:
-    """Return the same for some placements, with the best of `ways` and of the batches and codecs."""
-
-    def soonest(variants: Iterable[RunConfig]) -> tuple[float, RunConfig]:
-        timed = []
-        for variant, bits in product(variants, BITS):
-            config = replace(variant, averaging=replace(variant.averaging, bits=bits))
-            step_s = least_estimate(config, machines, placements)
-            timed.append((step_s * _tokens(plan, config) / step_tokens(config), config))
-        return min(timed, key=lambda pair: pair[0])
-
-    def with_batch(config: RunConfig, microbatches: int) -> RunConfig:
-        return replace(config, train=replace(config.train, num_microbatches=microbatches))
-
-    seconds, config = soonest(ways)
-    # A smaller batch learns more from each token, but fills and drains the pipeline more often.
-    while not (keeps_batch or config.model.is_pretrained) and config.train.num_microbatches > 1:
-        halved_s, halved = soonest([with_batch(config, config.train.num_microbatches // 2)])
-        if halved_s >= seconds:
-            break
-        seconds = halved_s
-        config = halved
-    _, config = soonest(with_batch(way, config.train.num_microbatches) for way in ways)
-    return soonest([replace(config, codec=replace(config.codec, name="dense")), config])
+def _with_batch(config: RunConfig, microbatches: int) -> RunConfig:
+    return replace(config, train=replace(config.train, num_microbatches=microbatches))
 
 
 def _ways_to_fit(config: RunConfig, machines: Sequence[PlannedParticipant]) -> Iterator[list[RunConfig]]:

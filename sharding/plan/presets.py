@@ -95,9 +95,10 @@ def check_model(model: ModelConfig) -> None:
         raise ValueError("model.block_layers does not describe this model. Leave it out.")
     if not model.block and (model.block_options or model.block_hash or model.block_sizes or model.block_layers):
         raise ValueError("model.block_options, and what was measured of a block, need model.block.")
-    known = [*block_matrices(model), ALL_LINEAR]
-    if model.lora_rank and (not model.lora_targets or not _targets(model) <= set(known)):
-        raise _wrong_targets(model, known)
+    if model.lora_rank:
+        known = [*block_matrices(model), ALL_LINEAR]
+        if not model.lora_targets or not _targets(model) <= set(known):
+            raise _wrong_targets(model, known)
 
 
 def _check_generic(model: ModelConfig, architecture: Architecture) -> None:
@@ -152,6 +153,8 @@ def adapted_matrices(model: ModelConfig) -> list[str]:
 
 def adapter_parameters(model: ModelConfig) -> int:
     """Return the number of parameters of the adapters of one decoder block."""
+    if not model.lora_rank:
+        return 0
     shapes = block_matrices(model)
     return model.lora_rank * sum(sum(shapes[name]) for name in adapted_matrices(model))
 

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache
+from collections import defaultdict
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, lru_cache, partial
+from typing import NamedTuple
 
 from actors.shards.memory_fit import stage_memory, without_bf16
 from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.planning.layouts.card_work import BUS_BYTES_PER_S
 from orchestrator.planning.layouts.host_time import ROWS_S, inner_step_s
 from orchestrator.planning.layouts.stage_costs import StageCosts
-from orchestrator.planning.machines.box import Degrees
+from orchestrator.planning.machines.box import Box, Degrees
 from orchestrator.planning.machines.participant import Card, PlannedParticipant
 from orchestrator.planning.steps.planned_step import allreduce_share
 from sharding.codecs.gradient_layout import codec_sums
 from sharding.config import ModelConfig
+from sharding.local_config import LocalConfig
 from sharding.plan.gradient_sums import gradient_sums
 from sharding.plan.keeping import Keeping, planned_keeping, room_on_card
 from sharding.plan.memory import MemoryEstimate, Microbatches
@@ -23,6 +26,7 @@ from sharding.plan.partition import StageSpec
 from sharding.plan.presets import matrix_parameters
 from sharding.plan.rank_traffic import Traffic, rank_traffic
 from sharding.sections import Sections
+from sharding.train_config import TrainConfig
 
 CALL_S = 40e-6
 """An all-reduce of eight bytes between eight RTX 4090 (github.com/NVIDIA/nccl/issues/1530)."""
@@ -57,6 +61,37 @@ class BoxUse:
     fits: bool = False
 
 
+class _Load(NamedTuple):
+    """The microbatches of a stage."""
+
+    sequences: int
+    """The sequences of each."""
+    flying: int
+    """How many are in the pipeline at once."""
+    held: int
+    """How many of these wait in this stage, while they travel to the last stage and back."""
+
+    def is_at_least(self, other: _Load) -> bool:
+        """Whether it needs at least the memory of another load."""
+        return self.sequences >= other.sequences and self.sequences * self.flying >= other.sequences * other.flying
+
+
+@dataclass
+class _Known:
+    """What has been worked out for one kind of stage on one kind of box, whatever its place in a pipeline is."""
+
+    hoped: dict[int, list[BoxUse]] = field(default_factory=dict)
+    """The bounds of all degrees, by the sequences of a microbatch."""
+    card_bytes: dict[tuple[Degrees, int, int], float] = field(default_factory=dict)
+    """What a card needs, by the sequences and the microbatches in flight; infinity if the box has no room."""
+    too_large: defaultdict[Degrees, list[_Load]] = field(default_factory=lambda: defaultdict(list))
+    """The loads for which it had none. Larger ones need no estimate."""
+    priced: dict[tuple[Degrees, int, int, float], BoxUse] = field(default_factory=dict)
+    """By the sequences, the microbatches that it holds, and what a card needs."""
+    best: dict[tuple[_Load, int], BoxUse] = field(default_factory=dict)
+    """By the load and the sequences of a step."""
+
+
 class BoxCosts:
     """Chooses the degrees of boxes, for the stages and the microbatches of one run."""
 
@@ -64,36 +99,44 @@ class BoxCosts:
         self._costs = costs
         self._run = costs.sections
         self._sequences = self._run.train.num_microbatches * self._run.train.microbatch_size
-        self._known: dict[tuple[object, ...], BoxUse] = {}
+        self._schedule = schedule_of(self._run.train)
+        self._choices = cache(partial(Box.choices, model=self._run.model, rows_together=self._run.train.rows_together))
+        self._local = cache(self._local_with)
+        self._train = cache(self._train_with)
+        self._layout = cache(partial(replace, self._run.layout))
 
     @cached_property
-    def _priced_ways(self) -> dict[tuple[object, ...], BoxUse | None]:
-        """A plan compares dozens of configs that differ only in their batch, layout or interval. They share these."""
+    def _known(self) -> defaultdict[tuple[object, ...], _Known]:
+        """A plan compares hundreds of configs that differ only in their batch, depth or interval. They share this."""
         run = self._run
         averaging = replace(run.averaging, interval=min(2, run.averaging.interval))
         train = replace(run.train, steps=1, num_microbatches=1, microbatch_size=1, max_in_flight=0)
-        return _ways_of(repr(replace(run, averaging=averaging, train=train)))
+        model = replace(run.model, num_layers=1) if self._costs.is_counted else run.model
+        layout = replace(run.layout, stages=1, replicas=1, layers_per_stage=[], max_model_share=1.0)
+        return _known_for(repr(replace(run, model=model, layout=layout, averaging=averaging, train=train)))
 
     def use(self, stage: StageSpec, machine: PlannedParticipant, sequences: int, in_flight: int = 0) -> BoxUse:
         """Return the fastest way that fits, or else one that does not. See `StageCosts.microbatch_s`."""
-        key = (*self._costs.kind(stage), stage.index, machine.hardware, sequences, in_flight)
-        if key not in self._known:
-            self._known[key] = self._best(stage, machine, sequences, in_flight)
-        return self._known[key]
+        flying = min(in_flight or self._schedule.in_flight(stage.stages), max(1, self._sequences // sequences))
+        held = 1 if stage.head else max(1, math.ceil(flying * (stage.stages - stage.index) / stage.stages))
+        load = _Load(sequences, flying, held)
+        known = self._known[self._costs.kind(stage)[1:], machine.hardware, machine.is_lab]
+        key = (load, self._sequences)
+        if key not in known.best:
+            known.best[key] = self._best(stage, machine, load, known)
+        return known.best[key]
 
     def main_bytes(
         self, stage: StageSpec, machine: PlannedParticipant, sequences: int, in_flight: int, replicas: int
     ) -> float:
         """Return the main memory that all shards need with the degrees of `use`."""
         degrees = self.use(stage, machine, sequences, in_flight).degrees
-        run = self._run_with(stage, machine, degrees, sequences, in_flight)
-        run = replace(run, layout=replace(run.layout, replicas=replicas))
+        run = self._run_with(stage, machine, degrees, sequences, in_flight, replicas)
         return _memory(run, stage, machine).machine.total * degrees.cards
 
-    def _best(self, stage: StageSpec, machine: PlannedParticipant, sequences: int, in_flight: int) -> BoxUse:
-        assert machine.box is not None
+    def _best(self, stage: StageSpec, machine: PlannedParticipant, load: _Load, known: _Known) -> BoxUse:
+        sequences = load.sequences
         microbatches = self._sequences / sequences
-        choices = machine.box.choices(self._run.model, sequences, self._run.train.rows_together)
 
         def cost_s(use: BoxUse) -> float:
             degrees = use.degrees
@@ -101,12 +144,17 @@ class BoxCosts:
             return (microbatches * use.microbatch_s + use.step_s) * WORTH_ANOTHER_WAY**complications
 
         # Estimating memory takes long, so the ways are tried in the order of a bound, and only while that may win.
-        hoped = sorted((self._hoped(stage, machine, degrees, sequences) for degrees in choices), key=cost_s)
+        if sequences not in known.hoped:
+            choices = self._choices(machine.box, sequences=sequences)
+            known.hoped[sequences] = sorted(
+                (self._hoped(stage, machine, way, sequences) for way in choices), key=cost_s
+            )
+        hoped = known.hoped[sequences]
         best = None
         for hope in hoped:
             if best is not None and cost_s(best) <= cost_s(hope):
                 break
-            if use := self._fitting(stage, machine, hope.degrees, sequences, in_flight):
+            if use := self._fitting(stage, machine, hope.degrees, load, known):
                 best = use if best is None else min(best, use, key=cost_s)
         return best or next(iter(hoped), None) or self._hoped(stage, machine, Degrees(), sequences)
 
@@ -121,24 +169,32 @@ class BoxCosts:
         return BoxUse(degrees, kernels_s + bus_s, bus_s, 0.0)
 
     def _fitting(
-        self, stage: StageSpec, machine: PlannedParticipant, degrees: Degrees, sequences: int, in_flight: int
+        self, stage: StageSpec, machine: PlannedParticipant, degrees: Degrees, load: _Load, known: _Known
     ) -> BoxUse | None:
         """Return the times with these degrees; None if they do not fit."""
+        sized = (degrees, load.sequences, load.flying)
+        if sized not in known.card_bytes:
+            too_large = known.too_large[degrees]
+            if any(load.is_at_least(other) for other in too_large):
+                return None
+            known.card_bytes[sized] = self._card_bytes(stage, machine, degrees, load)
+            if known.card_bytes[sized] == math.inf:
+                too_large.append(load)
+        on_card = known.card_bytes[sized]
+        if on_card == math.inf:
+            return None
+        key = (degrees, load.sequences, load.held, on_card)
+        if key not in known.priced:
+            known.priced[key] = self._priced(stage, machine, degrees, load, on_card)
+        return known.priced[key]
+
+    def _card_bytes(self, stage: StageSpec, machine: PlannedParticipant, degrees: Degrees, load: _Load) -> float:
+        """Return what each card needs; infinity if a card or the main memory is too small."""
         assert machine.box is not None
-        flying = in_flight or schedule_of(self._run.train).in_flight(stage.stages)
-        flying = min(flying, max(1, self._sequences // sequences))
-        key = (*self._costs.kind(stage), stage.index, machine.hardware, machine.is_lab, degrees, sequences, flying)
-        if key not in self._priced_ways:
-            run = self._run_with(stage, machine, degrees, sequences, flying)
-            needed = _memory(run, stage, machine)
-            card_bytes = min((1 - _MEMORY_MARGIN) * machine.memory / machine.box.cards, ANY_ROOM)
-            on_card = needed.gpu.total + (_FAST_BUS <= machine.box.bus < math.inf) * (degrees.cards - 1) * _PEER_BYTES
-            use = None
-            if on_card <= card_bytes and needed.machine.total * degrees.cards <= machine.machine_memory:
-                use = self._priced(stage, machine, run, room_on_card(card_bytes, on_card))
-                use = replace(use, card_bytes=on_card, fits=True)
-            self._priced_ways[key] = use
-        return self._priced_ways[key]
+        needed = _memory(self._run_with(stage, machine, degrees, load.sequences, load.flying), stage, machine)
+        on_card = needed.gpu.total + (_FAST_BUS <= machine.box.bus < math.inf) * (degrees.cards - 1) * _PEER_BYTES
+        fits = on_card <= _usable_bytes(machine) and needed.machine.total * degrees.cards <= machine.machine_memory
+        return on_card if fits else math.inf
 
     def _kernels_s(
         self, stage: StageSpec, machine: PlannedParticipant, degrees: Degrees, sequences: int, keeping: Keeping
@@ -155,28 +211,45 @@ class BoxCosts:
         return max(costs.card_work(stage, keeping, own).seconds(rates), cost.microbatch_s)
 
     def _run_with(
-        self, stage: StageSpec, machine: PlannedParticipant, degrees: Degrees, sequences: int, in_flight: int
+        self,
+        stage: StageSpec,
+        machine: PlannedParticipant,
+        degrees: Degrees,
+        sequences: int,
+        in_flight: int,
+        replicas: int = 1,
     ) -> Sections:
-        run = self._run
-        train = replace(
-            run.train,
+        return replace(
+            self._run,
+            train=self._train(sequences, in_flight),
+            local=self._local(degrees, machine.has_bf16),
+            layout=self._layout(stages=stage.stages, replicas=replicas),
+        )
+
+    def _train_with(self, sequences: int, in_flight: int) -> TrainConfig:
+        train = self._run.train
+        return replace(
+            train,
             microbatch_size=sequences,
             num_microbatches=max(1, self._sequences // sequences),
-            max_in_flight=in_flight or run.train.max_in_flight,
+            max_in_flight=in_flight or train.max_in_flight,
         )
-        local = degrees.applied_to(run.local if machine.has_bf16 else without_bf16(run))
-        return replace(run, train=train, local=local, layout=replace(run.layout, stages=stage.stages, replicas=1))
 
-    def _priced(self, stage: StageSpec, machine: PlannedParticipant, run: Sections, room: float) -> BoxUse:
-        """Return the times of a box whose cards have this `room_on_card`."""
+    def _local_with(self, degrees: Degrees, has_bf16: bool) -> LocalConfig:
+        return degrees.applied_to(self._run.local if has_bf16 else without_bf16(self._run))
+
+    def _priced(
+        self, stage: StageSpec, machine: PlannedParticipant, degrees: Degrees, load: _Load, on_card: float
+    ) -> BoxUse:
+        """Return the times of a box whose cards need at least `on_card` bytes each."""
         assert machine.box is not None
         bus = machine.box.bus
+        run = self._run_with(stage, machine, degrees, load.sequences, load.flying)
         model = run.model
         local = run.local
         train = run.train
-        # A stage holds a microbatch while that travels to the last stage and back.
-        held = max(1, math.ceil(train.max_in_flight * (stage.stages - stage.index) / stage.stages))
-        work = Microbatches(train.microbatch_size, train.seq_len, held)
+        room = room_on_card(_usable_bytes(machine), on_card)
+        work = Microbatches(train.microbatch_size, train.seq_len, load.held)
         codec_values = codec_sums(model, stage, run.codec)
         sums = gradient_sums(model, stage, local, room, codec_values=codec_values)
         keeping = planned_keeping(model, stage, local, work, room - sums.nbytes)
@@ -188,7 +261,7 @@ class BoxCosts:
         def seconds(calls: Traffic) -> float:
             return calls.calls * CALL_S + calls.nbytes / bus if bus < math.inf else 0.0
 
-        kernels_s = self._kernels_s(stage, machine, Degrees.of(local), train.microbatch_size, keeping)
+        kernels_s = self._kernels_s(stage, machine, degrees, train.microbatch_size, keeping)
         rank_parameters = self._costs.parameters(stage) / local.world_size
         beside_s = seconds(traffic.data_microbatch)
         if local.zero_stage == 3 and local.offload != "none":  # both passes fetch the rank's weights from the host
@@ -198,13 +271,19 @@ class BoxCosts:
         step_s = seconds(traffic.step) + rank_parameters * inner_step_s(run)
         own_tokens = -(-train.microbatch_size // local.data_parallel) * train.seq_len
         host_s = ROWS_S * own_tokens * self._costs.without_memory(stage).sent
-        return BoxUse(Degrees.of(local), kernels_s + bus_s + host_s, bus_s, step_s, seconds(traffic.step))
+        return BoxUse(degrees, kernels_s + bus_s + host_s, bus_s, step_s, seconds(traffic.step), on_card, fits=True)
 
 
 @lru_cache(maxsize=32)
-def _ways_of(settings: str) -> dict[tuple[object, ...], BoxUse | None]:
+def _known_for(settings: str) -> defaultdict[tuple[object, ...], _Known]:
     """Return the store of all configs with these settings."""
-    return {}
+    return defaultdict(_Known)
+
+
+def _usable_bytes(machine: PlannedParticipant) -> float:
+    """Return the memory of one card of a box."""
+    assert machine.box is not None
+    return min((1 - _MEMORY_MARGIN) * machine.memory / machine.box.cards, ANY_ROOM)
 
 
 def _memory(run: Sections, stage: StageSpec, machine: PlannedParticipant) -> MemoryEstimate:

@@ -475,8 +475,10 @@ class LayoutForecasts:
         train = self._config.train
         stages = stages_of(layers)
         if self._has_boxes:  # their degrees depend on the size of the microbatches
-            sizes = (max(1, train.num_microbatches * train.microbatch_size // number) for number in numbers)
-            update_s = np.array([self._update_s(layers, groups, size, in_flight) for size in sizes])
+            sizes = [max(1, train.num_microbatches * train.microbatch_size // number) for number in numbers]
+            # The smallest comes first, since what does not fit with it need not be tried with the others.
+            by_size = {size: self._update_s(layers, groups, size, in_flight) for size in sorted(sizes)}
+            update_s = np.array([by_size[size] for size in sizes])
         else:
             update_s = np.array(self._update_s(layers, groups))
         seconds: Floats = update_s + estimate_seconds(

@@ -12,6 +12,7 @@ import math
 import random
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import accumulate, combinations, pairwise
 
 import numpy as np
@@ -245,11 +246,16 @@ class PlacementSearch:
         return best
 
 
-def stages_of(layers: Sequence[int]) -> list[StageSpec]:
+def stages_of(layers: Sequence[int]) -> Sequence[StageSpec]:
     """Return stages with this many blocks."""
+    return _stages_of(tuple(layers))
+
+
+@lru_cache(maxsize=256)
+def _stages_of(layers: tuple[int, ...]) -> tuple[StageSpec, ...]:
     last = len(layers) - 1
     ranges = pairwise(accumulate(layers, initial=0))
-    return [StageSpec(stage, last + 1, *ends, stage == 0, stage == last) for stage, ends in enumerate(ranges)]
+    return tuple(StageSpec(stage, last + 1, *ends, stage == 0, stage == last) for stage, ends in enumerate(ranges))
 
 
 def _shuffled(groups: Groups, everybody: Sequence[int], chance: random.Random) -> Groups:

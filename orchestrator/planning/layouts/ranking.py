@@ -63,6 +63,8 @@ class Ranking:
         self, config: RunConfig, forecasts: LayoutForecasts, *, fastest: bool = False, is_thorough: bool = False
     ) -> None:
         self.longest = math.inf
+        self.sizes: dict[Placement, range] = {}
+        """The sizes of microbatches that are worth trying, for the placements of which its user knows that."""
         self._config = config
         self._token_factor = cache(PredictedLosses(config).token_factor)
         self._forecasts = forecasts
@@ -137,6 +139,8 @@ class Ranking:
             stages = len(placement.layers)
             sequences = train.num_microbatches * train.microbatch_size
             numbers = [x for x in _divisors(sequences, train.rows_together) if forecasts.fits_message(sequences // x)]
+            if placement in self.sizes:
+                numbers = [number for number in numbers if sequences // number in self.sizes[placement]] or numbers
             deep = 2 * schedule_of(train).in_flight(stages) if self._is_thorough and not train.max_in_flight else 0
             seconds = forecasts.estimate(placement.layers, placement.groups, numbers, deep).tolist() if numbers else []
             groups = tuple(tuple(sorted(group)) for group in placement.groups)

@@ -11,7 +11,7 @@ model, every candidate is simulated whose estimate is about as low as the best s
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from orchestrator.config.run_config import RunConfig
@@ -211,26 +211,31 @@ def best_estimates(
     return [_least_estimate(config, forecasts_for(config, participants), placements, fastest) for config in configs]
 
 
-def best_placements(config: RunConfig, participants: Sequence[PlannedParticipant], count: int) -> list[Placement]:
-    """Return up to this many placements of a closed run, with the lowest estimates."""
+def best_placements(config: RunConfig, participants: Sequence[PlannedParticipant], count: int) -> dict[Placement, int]:
+    """Return up to this many placements of a closed run with the lowest estimates, and each one's microbatch size."""
     forecasts = forecasts_for(config, participants)
     placements = ClosedPlacements.of(config, forecasts).coarse()
     by_layout = {(one.layers, tuple(tuple(sorted(group)) for group in one.groups)): one for one in placements}
     ranking = Ranking(config, forecasts)
     ranking.add(by_layout.values())
-    found: dict[Placement, None] = {}
+    found: dict[Placement, int] = {}
     for candidate in ranking:
-        found[by_layout[candidate.layout.layers, candidate.layout.groups]] = None
+        layout = candidate.layout
+        found.setdefault(by_layout[layout.layers, layout.groups], layout.microbatch_size)
         if len(found) == count:
             break
-    return list(found)
+    return found
 
 
 def least_estimate(
-    config: RunConfig, participants: Sequence[PlannedParticipant], placements: Sequence[Placement]
+    config: RunConfig, participants: Sequence[PlannedParticipant], placements: Mapping[Placement, int]
 ) -> float:
-    """Return about the least `cost_s` of these placements, which may be those of a similar config."""
-    return _least_estimate(config, forecasts_for(config, participants), placements, fastest=False)
+    """Return about the least `cost_s` of what `best_placements` has found for a similar config."""
+    ranking = Ranking(config, forecasts_for(config, participants), fastest=False)
+    ranking.add(placements)
+    if any(machine.box for machine in participants):  # each further size needs a choice of degrees for each stage
+        ranking.sizes = {placement: range(size // 4, 2 * size + 1) for placement, size in placements.items()}
+    return next((one.estimate for one in ranking), math.inf)
 
 
 def has_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> bool:

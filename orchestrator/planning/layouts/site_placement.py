@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import cache
+from itertools import accumulate, repeat
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import STAGE_GROWTH, spread
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
-from orchestrator.planning.layouts.placement import Groups, Placement, stages_of
+from orchestrator.planning.layouts.placement import Groups, Placement
 from orchestrator.planning.machines.participant import PlannedParticipant
-from sharding.plan.partition import first_stage_layers
+from sharding.plan.partition import StageSpec, first_stage_layers
 
 MOST_SITES = 32
 """With more, they are a crowd, for which the usual search is good enough."""
@@ -70,21 +72,31 @@ def balanced(forecasts: LayoutForecasts, groups: Groups) -> Placement | None:
     layers = [1] * len(groups)
     layers[0] = min(first_stage_layers(model), model.num_layers - len(groups) + 1)
 
-    def rate(cut: Sequence[int], index: int) -> float:
-        stage = stages_of(cut)[index]
+    @cache
+    def rate(index: int, first: int, end: int) -> float:
+        stage = StageSpec(index, len(groups), first, end, index == 0, index == len(groups) - 1)
         group = list(groups[index])
         return float(forecasts.passes.rates(stage)[group].sum()) if (search.rates(stage)[group] > 0).all() else 0.0
 
+    def rates_with(more: int) -> list[float]:
+        """Return the rate of each stage, if it alone had this many more layers."""
+        # Where all layers are alike, it does not matter where a stage begins.
+        firsts = accumulate(layers, initial=0) if model.generic or model.custom else repeat(0)
+        return [
+            rate(index, first, first + count + more)
+            for index, (first, count) in enumerate(zip(firsts, layers, strict=False))
+        ]
+
     for _ in range(model.num_layers - sum(layers)):
-        longer = [[count + (other == index) for other, count in enumerate(layers)] for index in range(len(groups))]
-        rates = [rate(cut, index) for index, cut in enumerate(longer)]
+        rates = rates_with(1)
         for index in sorted(range(len(groups)), key=lambda index: -rates[index]):
             if rates[index] <= 0:
                 return None
-            if forecasts.respects_sites(longer[index], groups):
-                layers = longer[index]
+            longer = [count + (other == index) for other, count in enumerate(layers)]
+            if forecasts.respects_sites(longer, groups):
+                layers = longer
                 break
         else:
             return None
-    placement = Placement(tuple(layers), groups, tuple(rate(layers, index) for index in range(len(groups))))
+    placement = Placement(tuple(layers), groups, tuple(rates_with(0)))
     return placement if placement.rate > 0 else None
