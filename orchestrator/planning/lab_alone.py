@@ -102,7 +102,7 @@ def best_alone(
 
 
 def _simulated(plan: RunPlan, config: RunConfig, machines: Sequence[PlannedParticipant]) -> LabAlone | None:
-    layouts = find_layouts(config, machines)
+    layouts = find_layouts(config, machines, only_best=True)
     if not layouts:
         return None
     best = _with_best_depth(config, machines, layouts[0])

@@ -423,7 +423,7 @@ class _Planner:
         for placement in list(searched.coarse()):
             if not any(0 in group for group in placement.groups):  # the host has to hold a stage
                 placements += filter(None, (balanced(forecasts, groups) for groups in _with_host(placement.groups)))
-        layouts = simulated_layouts(config, forecasts, replace(searched, further=placements))
+        layouts = simulated_layouts(config, forecasts, replace(searched, further=placements), only_best=True)
         return layouts[0] if layouts else None
 
     def cut(self, layers: Sequence[int], groups: Groups, seconds: float) -> Cut:
@@ -444,8 +444,8 @@ class _Planner:
         cost = self._costs.without_memory(stage)  # `Room` knows what each kind of machine needs
         limit = self._config.layout.max_model_share
         if math.isinf(cost.memory) or (stage.stages * limit > 1.01 and share(self._costs.model, stage) > limit):
-            cost = replace(cost, memory=math.inf)
-        return replace(cost, averaged=self._costs.parameters(stage))
+            return replace(cost, memory=math.inf)
+        return cost
 
     def placements(self, stages: int) -> Iterator[Placement]:
         layout = self._config.layout

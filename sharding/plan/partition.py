@@ -213,6 +213,7 @@ def _candidates(layers: int, stages: int) -> Iterator[list[int]]:
             yield [first, *[count] * (stages - 2 - larger), *[count + 1] * larger, last]
 
 
+@lru_cache(maxsize=1024)  # one estimate of memory asks five times, and a plan makes thousands
 def stage_parameters(model: ModelConfig, spec: StageSpec) -> int:
     """Return the number of parameters of one stage. Raises ValueError when `check_model` refuses the model."""
     check_model(model)
@@ -237,6 +238,7 @@ def is_within(held: float, limit: float) -> bool:
     return held <= limit + 0.001 and (held < 1 - 1e-9 or limit >= 1)
 
 
+@lru_cache(maxsize=1024)
 def share(model: ModelConfig, spec: StageSpec) -> float:
     """Return the stage's share of the model's parameters, between 0 and 1. Those of a codec do not count."""
     check_model(model)

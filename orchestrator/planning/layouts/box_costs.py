@@ -172,14 +172,17 @@ class BoxCosts:
         self, stage: StageSpec, machine: PlannedParticipant, degrees: Degrees, load: _Load, known: _Known
     ) -> BoxUse | None:
         """Return the times with these degrees; None if they do not fit."""
-        sized = (degrees, load.sequences, load.flying)
+        # With recomputation, the microbatches in flight wait in the main memory, and a card needs the same for any.
+        ignores_flying = self._run.local.activation_checkpointing and machine.machine_memory == math.inf
+        least = _Load(load.sequences, 1, 1) if ignores_flying else load
+        sized = (degrees, least.sequences, least.flying)
         if sized not in known.card_bytes:
             too_large = known.too_large[degrees]
-            if any(load.is_at_least(other) for other in too_large):
+            if any(least.is_at_least(other) for other in too_large):
                 return None
-            known.card_bytes[sized] = self._card_bytes(stage, machine, degrees, load)
+            known.card_bytes[sized] = self._card_bytes(stage, machine, degrees, least)
             if known.card_bytes[sized] == math.inf:
-                too_large.append(load)
+                too_large.append(least)
         on_card = known.card_bytes[sized]
         if on_card == math.inf:
             return None
@@ -244,12 +247,11 @@ class BoxCosts:
         """Return the times of a box whose cards need at least `on_card` bytes each."""
         assert machine.box is not None
         bus = machine.box.bus
-        run = self._run_with(stage, machine, degrees, load.sequences, load.flying)
+        run = self._run
         model = run.model
-        local = run.local
-        train = run.train
+        local = self._local(degrees, machine.has_bf16)
         room = room_on_card(_usable_bytes(machine), on_card)
-        work = Microbatches(train.microbatch_size, train.seq_len, load.held)
+        work = Microbatches(load.sequences, run.train.seq_len, load.held)
         codec_values = codec_sums(model, stage, run.codec)
         sums = gradient_sums(model, stage, local, room, codec_values=codec_values)
         keeping = planned_keeping(model, stage, local, work, room - sums.nbytes)
@@ -261,15 +263,15 @@ class BoxCosts:
         def seconds(calls: Traffic) -> float:
             return calls.calls * CALL_S + calls.nbytes / bus if bus < math.inf else 0.0
 
-        kernels_s = self._kernels_s(stage, machine, degrees, train.microbatch_size, keeping)
+        kernels_s = self._kernels_s(stage, machine, degrees, load.sequences, keeping)
         rank_parameters = self._costs.parameters(stage) / local.world_size
         beside_s = seconds(traffic.data_microbatch)
         if local.zero_stage == 3 and local.offload != "none":  # both passes fetch the rank's weights from the host
             beside_s += 2 * 2 * rank_parameters / BUS_BYTES_PER_S
         hidden_s = kernels_s * (1.0 if local.zero_stage == 3 else BACKWARD_SHARE)
         bus_s = seconds(traffic.tensor_microbatch) + max(0.0, beside_s - hidden_s)
-        step_s = seconds(traffic.step) + rank_parameters * inner_step_s(run)
-        own_tokens = -(-train.microbatch_size // local.data_parallel) * train.seq_len
+        step_s = seconds(traffic.step) + rank_parameters * inner_step_s(replace(run, local=local))
+        own_tokens = -(-load.sequences // local.data_parallel) * run.train.seq_len
         host_s = ROWS_S * own_tokens * self._costs.without_memory(stage).sent
         return BoxUse(degrees, kernels_s + bus_s + host_s, bus_s, step_s, seconds(traffic.step), on_card, fits=True)
 

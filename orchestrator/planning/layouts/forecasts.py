@@ -255,6 +255,8 @@ class LayoutForecasts:
         """Return a search for placements of the participants. `fits` is passed on to it."""
         costs = self.costs
         cost = costs.on_gpu if all(machine.on_gpu for machine in self.participants) else costs.of
+        if all(machine.box for machine in self.participants):  # the choice of their degrees checks their memory
+            cost = costs.without_memory
         device_rates = self.passes.rates if self.passes.has_cards else None
         return PlacementSearch(self.participants, costs.model.num_layers, cost, costs.model, fits, device_rates)
 

@@ -13,7 +13,7 @@ from actors.interface.spec import ParticipantSections
 from actors.shards.memory_fit import member_memory, without_bf16
 from orchestrator.config.run_config import RunConfig
 from orchestrator.config.sized_model import sized_model
-from orchestrator.planning.machines.box import Degrees
+from orchestrator.planning.machines.box import Box, Degrees
 from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.config import ModelConfig
 from sharding.local_config import LocalConfig
@@ -42,6 +42,7 @@ class Room:
         if is_club and config.model.can_be_served:
             self._runs.append(replace(run, serve=replace(run.serve, only=True, while_training=False)))
         self._settings = cache(self._own_settings)
+        self._ways = cache(self._ways_of)
         self._is_club = is_club
         self._kinds = [(one.on_gpu, one.has_bf16, is_club and number > 0) for number, one in enumerate(machines)]
 
@@ -51,18 +52,18 @@ class Room:
         disk = {downloads: disk_bytes(self._model, stage, downloads=downloads) for downloads in (False, True)}
         found = []
         for one, kind in zip(self._machines, self._kinds, strict=True):
-            ways = (needs(*kind, degrees, one.box.cards if one.box else 0) for degrees in self._ways(one))
+            ways = (needs(*kind, degrees, one.box.cards if one.box else 0) for degrees in self._ways(one.box))
             has_memory = any(device <= one.memory and beside <= one.machine_memory for device, beside in ways)
             has_package = one.has_4_bits or self._model.frozen != "nf4"
             found.append(has_memory and has_package and disk[one.downloads] <= one.disk)
         return np.array(found)
 
-    def _ways(self, machine: PlannedParticipant) -> Sequence[Degrees | None]:
+    def _ways_of(self, box: Box | None) -> Sequence[Degrees | None]:
         """Return the degrees with which a machine may compute. None stands for those of the run's settings."""
-        if machine.box is None:
+        if box is None:
             return [None]
         train = self._runs[0].train
-        return machine.box.choices(self._model, train.microbatch_size, train.rows_together)
+        return box.choices(self._model, train.microbatch_size, train.rows_together)
 
     def _needs(
         self, stage: StageSpec, on_gpu: bool, has_bf16: bool, is_guest: bool, degrees: Degrees | None, cards: int

@@ -68,20 +68,22 @@ def find_layouts(
     fastest: bool = False,
     fewest_stages: int = 2,
     fewest_replicas: int = 1,
+    only_best: bool = False,
 ) -> list[PlannedLayout]:
     """Return simulated layouts, first the one that reaches a loss soonest, and at most one for each number of stages.
 
     Empty if the participants do not have the memory for any, or `train` would accept none. With `fastest`, only the
     time of a step counts. `fewest_stages` shortens the search for a run that has a lab. Every stage gets at least
-    `fewest_replicas`.
+    `fewest_replicas`. With `only_best`, no layout is simulated just for the comparison.
     """
     forecasts = forecasts_for(config, participants)
     forecasts.fewest_replicas = fewest_replicas
-    return simulated_layouts(config, forecasts, _searched(config, forecasts, fewest_stages), fastest=fastest)
+    searched = _searched(config, forecasts, fewest_stages)
+    return simulated_layouts(config, forecasts, searched, fastest=fastest, only_best=only_best)
 
 
 def simulated_layouts(
-    config: RunConfig, forecasts: LayoutForecasts, searched: Searched, *, fastest: bool = False
+    config: RunConfig, forecasts: LayoutForecasts, searched: Searched, *, fastest: bool = False, only_best: bool = False
 ) -> list[PlannedLayout]:
     """Return what `find_layouts` does, of these placements and by these forecasts."""
     is_thorough = not config.model.is_pretrained
@@ -105,6 +107,8 @@ def simulated_layouts(
         planned = _simulated(forecasts, layout, skips_usual=skips_usual)
         found[layout.stages] = min(found.get(layout.stages, planned), planned, key=lambda one: one.cost_s(fastest))
         ranking.longest = min(ranking.longest, (1 + ESTIMATE_ERROR) * planned.cost_s(fastest)) if is_thorough else 0.0
+        if only_best and is_thorough:
+            ranking.only_below(ranking.longest)
     return sorted(found.values(), key=lambda one: one.cost_s(fastest))[:MAX_SIMULATED]
 
 

@@ -163,11 +163,8 @@ class StageCosts:
     def on_gpu(self, stage: StageSpec) -> StageCost:
         """Return what `of` does, but without the memory that a CPU would need."""
         if (kind := self.kind(stage)) not in self._known_on_gpu:
-            self._known_on_gpu[kind] = replace(
-                self.without_memory(stage),
-                gpu_memory=self.memory(stage, self._least_train, 1, on_gpu=True),
-                averaged=self.parameters(stage),
-            )
+            gpu_memory = self.memory(stage, self._least_train, 1, on_gpu=True)
+            self._known_on_gpu[kind] = replace(self.without_memory(stage), gpu_memory=gpu_memory)
         return self._known_on_gpu[kind]
 
     def parameters(self, stage: StageSpec) -> int:
@@ -354,6 +351,7 @@ class StageCosts:
             sent=float(sent),
             received=float(both - sent),
             microbatch_s=BLOCK_S * len(stage.layers) + self._experts_s(stage),
+            averaged=self.parameters(stage),
         )
 
     def _experts_s(self, stage: StageSpec) -> float:

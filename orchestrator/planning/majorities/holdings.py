@@ -192,9 +192,17 @@ class HoldingSearch:
 
 def _beside(own: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
     """Return the blocks that would lengthen one of a lab's ranges."""
-    return ~own & (np.roll(own, 1) | np.roll(own, -1))
+    before, after = _neighbours(own)
+    return ~own & (before | after)
 
 
 def _edges(own: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
     """Return the first and the last block of each of a lab's ranges."""
-    return own & ~(np.roll(own, 1) & np.roll(own, -1))
+    before, after = _neighbours(own)
+    return own & ~(before & after)
+
+
+def _neighbours(own: npt.NDArray[np.bool_]) -> tuple[npt.NDArray[np.bool_], npt.NDArray[np.bool_]]:
+    """Return whether a lab has the block before each, and the one after it, in a ring. `np.roll` is far slower."""
+    ring = np.concatenate((own[-1:], own, own[:1]))
+    return ring[:-2], ring[2:]

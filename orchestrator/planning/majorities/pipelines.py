@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +22,8 @@ Holdings = npt.NDArray[np.bool_]
 Numbers = npt.NDArray[np.int64]
 
 _UNUSED, _HALF, _ALL = range(3)
+_BATCH_VALUES = 1 << 16
+"""The sums of one batch of moves stay in the processor's cache."""
 
 
 @dataclass(frozen=True)
@@ -52,16 +54,29 @@ class Pipelines:
         self._moves = [move for lab, own in enumerate(parts) for move in _moves(lab, own, holdings[lab])]
         self._reached = np.full((3**labs, blocks + 1), math.inf)
         self._reached[0, 0] = 0.0
-        for level in range(2 * labs):
-            for move in self._moves:
-                states = _states(labs, level, move.lab, move.before)
-                if len(states):
-                    before = self._reached[states, move.positions]
-                    target = (states + move.offset, move.positions)
-                    self._reached[target] = np.minimum(self._reached[target], (before[:, :, None] + move.costs).min(1))
+        if self._moves:
+            self._advance()
         self.costs = np.full(2**labs, math.inf)
         """For each set, the cost of its best pipeline in which each of its labs has a stage."""
         np.minimum.at(self.costs, _sets(labs), self._reached[:, -1])
+
+    def _advance(self) -> None:
+        """Make every move from every state. Those of a level do not depend on each other, and are made at once."""
+        widest = max(len(move.positions) for move in self._moves)
+        positions = np.zeros((len(self._moves), widest), dtype=np.int64)
+        costs = np.full((len(self._moves), widest, widest), math.inf)
+        for number, move in enumerate(self._moves):
+            width = len(move.positions)
+            positions[number, :width] = move.positions
+            costs[number, :width, :width] = move.costs
+        offsets = np.array([move.offset for move in self._moves])
+        batch = max(1, _BATCH_VALUES // widest**2)
+        for level in _levels(self._labs, tuple((move.lab, move.before) for move in self._moves)):
+            for first in range(0, len(level), batch):
+                states, moves = level[first : first + batch].T
+                sums = costs[moves]
+                sums += self._reached[states[:, None], positions[moves], None]
+                np.minimum.at(self._reached, ((states + offsets[moves])[:, None], positions[moves]), sums.min(1))
 
     def ranges(self, labs: int) -> list[tuple[Part, int, int]]:
         """Return the parts of a set's best pipeline, each with its first block and its end. There must be one."""
@@ -109,8 +124,12 @@ def _sets(labs: int) -> Numbers:
     return sets
 
 
-@cache
-def _states(labs: int, level: int, lab: int, used: int) -> Numbers:
-    """Return a column of the states that have used `level` halves in all, and this much of one lab."""
+@lru_cache(maxsize=16)
+def _levels(labs: int, moves: tuple[tuple[int, int], ...]) -> list[Numbers]:
+    """Return rows of a state and a move that it allows, by the halves that the state has used in all.
+
+    `moves` has the lab of each, and how much of it a state must have used.
+    """
     usage = _usage(labs)
-    return np.flatnonzero((usage.sum(1) == level) & (usage[:, lab] == used))[:, None]
+    allowed = np.argwhere(np.stack([usage[:, lab] == used for lab, used in moves], axis=1))
+    return [allowed[usage.sum(1)[allowed[:, 0]] == level] for level in range(2 * labs)]
