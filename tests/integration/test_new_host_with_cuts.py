@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from functools import partial
 from pathlib import Path
 
 import pytest
 
 from orchestrator.artifacts.export.places import find_checkpoint
+from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.club_folder import club_named
 from orchestrator.club.folder.remembered import RememberedHost
 from orchestrator.club.founding.joining import approve_founding
@@ -175,3 +177,29 @@ def test_a_founder_may_name_the_share_that_the_trustees_have_raised():
             job.submit_again(0.0, continues=True, settings=["train.steps=4", raised])
         player.play_until(lambda: player.step > 20)
     assert player.step == 24
+
+
+@pytest.mark.parametrize("lab", ["north", "east"], ids=["the former host", "the successor"])
+def test_a_folder_from_before_the_change_of_host_catches_up(lab):
+    never = Strike(lab, 10**6, restores=True)  # lets the player copy the folders at the third step
+    with playing(Story(39, (never,), steps=45)) as player:
+        player.play_until(lambda: player.step >= 5)
+        Cutting(player, [EAST, NORTH, SOUTH, WEST]).take_over([NORTH])
+        player.play_until(lambda: len(trained_by(player)) == 2)
+        player.strike(Strike(lab, 0, away_s=20.0, restores=True))
+        player.play_until(lambda: "old folder" in player.met)
+        runs = len(trained_by(player))
+        player.play_until(lambda: len(trained_by(player)) > runs and lab in trained_by(player)[-1])
+        assert {machine.state.charter.host for machine in player.world.machines.values()} == {"east"}
+
+
+def test_a_host_that_has_lost_its_trustee_key_is_succeeded():
+    with playing(Story(40, steps=30)) as player:
+        player.play_until(lambda: player.step >= 5)
+        with player.world.machines["north"].in_use():
+            for stored in local_keys():
+                shutil.rmtree(stored.path)
+        Cutting(player, [EAST, NORTH, SOUTH, WEST]).take_over([SOUTH, WEST])
+        player.play_until(lambda: len(trained_by(player)) == 2)
+        assert player.world.machines["south"].state.charter.host == "east"
+    assert set(player.commits.values()) == {1}
