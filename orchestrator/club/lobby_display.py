@@ -75,7 +75,7 @@ def lobby_page(view: LobbyView) -> str:
     """Return the page. It refreshes itself, and so turns into the run's page when that takes its address."""
     return _template().render(
         run_id=view.run_id,
-        subtitle=f"Friends connect to {view.address}",
+        subtitle=f"Members connect to {view.address}",
         detail=view.model,
         state="waiting",
         is_live=True,

@@ -44,12 +44,12 @@ def declare(commands: Commands) -> None:
     host.add_argument(
         "--relay", default="", metavar="HOST[:PORT]", help="if you cannot open a port: the machine with `tessera relay`"
     )
-    host.add_argument("--port", type=int, default=0, help="the one TCP port that friends connect to (default: 7470)")
+    host.add_argument("--port", type=int, default=0, help="the one TCP port that members connect to (default: 7470)")
     host.add_argument(
         "--address",
         default="",
         metavar="HOST[:PORT]",
-        help="name or address at which friends reach that port (default: this machine's address)",
+        help="name or address at which members reach that port (default: this machine's address)",
     )
     host.add_argument(
         "--sites", default="", metavar="FILE", help="only invite the labs of this participants file, and end"

@@ -22,7 +22,7 @@ def declare(commands: Commands) -> None:
         group=Group.CLUBS,
     )
     relay.add_argument("key", metavar="KEY", help="the host's public key, as `tessera host --relay` prints it")
-    relay.add_argument("--port", type=int, default=7470, help="the TCP port for host and friends (default: 7470)")
+    relay.add_argument("--port", type=int, default=7470, help="the TCP port for host and members (default: 7470)")
     relay.add_argument("--listen", default="", metavar="HOST", help="listen at this address only (default: at all)")
     relay.add_argument("--up", type=rate, default=0.0, metavar="100mbit", help="upload at most")
 

@@ -56,7 +56,7 @@ KEEPERS = 2
 def check_hostable(config: RunConfig) -> None:
     """Raise ConfigError for a setting that has no meaning in a club."""
     unusable = {
-        "mesh.invitation_dir": (config.mesh.invitation_dir, "friends come with tickets"),
+        "mesh.invitation_dir": (config.mesh.invitation_dir, "members come with tickets"),
         "checkpoint.resume": (
             config.checkpoint.resume,
             "the same command continues a club's training run, --continue trains its next version, and "

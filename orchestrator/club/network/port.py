@@ -1,4 +1,4 @@
-"""The host's one port, and the addresses at which friends reach it."""
+"""The host's one port, and the addresses at which members reach it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from orchestrator.run.local.shared_home import Place
 
 HOME_NETWORKS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
 USE_A_RELAY = (
-    "add --relay with the address of a server or a friend's machine that has an open port, and run there what this "
+    "add --relay with the address of a server or a member's machine that has an open port, and run there what this "
     "command then prints"
 )
 SILENT_S = 300.0
@@ -41,7 +41,7 @@ def with_port(training: Training, mesh: MeshConfig, port: int, address: str, rel
                 f"With mesh.advertise={NOWHERE}, nobody could reach this host. Leave it out, or {USE_A_RELAY}."
             )
     if address and relay:
-        raise ConfigError("Name either --address or --relay, not both: friends connect to one of them.")
+        raise ConfigError("Name either --address or --relay, not both: members connect to one of them.")
     is_relayed = bool(relay) or (training.is_relayed and not address)
     if address := relay or address or training.address:
         try:
@@ -111,11 +111,11 @@ def opened_port(training: Training, mesh: MeshConfig, say: Callable[[str], None]
         if _is_at_home(router):
             say(
                 f"The router's own address, {router}, is not public: it is behind another router or a carrier's NAT, "
-                f"so forwarding a port in it is not enough. For friends elsewhere, {USE_A_RELAY}."
+                f"so forwarding a port in it is not enough. For members elsewhere, {USE_A_RELAY}."
             )
         elif _is_at_home(host or near) and not training.is_relayed:
             say(
-                f"Only machines in the same network or VPN reach {first}. For friends elsewhere, forward port {port} "
+                f"Only machines in the same network or VPN reach {first}. For members elsewhere, forward port {port} "
                 "in your router and name its address with --address, or let mesh.map_port=true ask the router. "
                 f"If you cannot, {USE_A_RELAY}."
             )
@@ -158,7 +158,7 @@ class SilentPort:
         if now - self._since < SILENT_S:
             return ""
         return (
-            f"Nobody has reached this machine yet. If friends are trying, check that the router forwards port "
+            f"Nobody has reached this machine yet. If members are trying, check that the router forwards port "
             f"{self.training.port}. Behind a carrier's NAT that cannot work: {USE_A_RELAY}."
         )
 

@@ -110,9 +110,9 @@ def _router(seen: Sequence[Observation]) -> Finding:
         return good("router", "no NAT is between this machine and the run")
     alike = [one.outside for one in seen if one.inside == first.inside]  # not those over another interface
     if len(set(alike)) == 1 and (len(alike) > 1 or first.inside[1] == first.outside[1]):
-        return good("router", "its NAT uses one port for all destinations, so most other homes can connect directly")
+        return good("router", "its NAT uses one port for all destinations, so most other sites can connect directly")
     certainty = "is" if len(alike) > 1 else "may be"
-    text = f"its NAT {certainty} symmetric, so connections to other homes take a relay"
+    text = f"its NAT {certainty} symmetric, so connections to other sites take a relay"
     return Finding("router", Level.WARNING, text, "Join with mesh.map_port=true, or forward a port")
 
 

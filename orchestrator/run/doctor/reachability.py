@@ -34,7 +34,7 @@ from orchestrator.run.participants.site_tickets import addresses_here, checked_r
 
 MAX_ANSWER_BYTES = 128
 ABOUT = "from outside"
-HIDDEN = "this machine is behind a router, as most homes are, so it connects to the others"
+HIDDEN = "this machine is behind a router or a firewall, so it connects to the others"
 TIMEOUT_S = 5.0
 
 
