@@ -10,20 +10,37 @@ import asyncio
 import math
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from actors.transport.connections.messages import LineHello, Refusal
 from actors.transport.streams.limits import MAX_STREAMS
+from actors.transport.streams.records import MAX_RECORD_BYTES, RecordSocket
 from actors.transport.streams.stream import Stream
-from actors.transport.streams.tls_reader import reader_for
 
 TEST_S = 45.0
 TEST_BYTES = 4 * 10**9
 """The most bytes of one test, in both directions together."""
 TESTS_PER_HOUR = 4
 HOUR_S = 3600.0
-BLOCK_BYTES = 256 << 10
+FIRST_RECORD_BYTES = 16 << 10
+
+
+def move_filler(records: RecordSocket, *, sends: bool) -> Iterator[int]:
+    """Send or drop records without an end, and yield the length of each. Raises OSError when the connection ends.
+
+    Both ends compute the same lengths. These grow with the total, so that a slow line is counted finely enough.
+    """
+    block = memoryview(bytearray(MAX_RECORD_BYTES))
+    moved = 0
+    while True:
+        record = block[: max(FIRST_RECORD_BYTES, moved // 100)]
+        if sends:
+            records.send(record)
+        else:
+            records.receive_into(record)
+        moved += len(record)
+        yield len(record)
 
 
 class LineTests:
@@ -79,15 +96,8 @@ class LineTests:
         self._streams.pop(stream).cancel()
 
     def _move_filler(self, stream: Stream, *, sends: bool) -> None:
-        block = memoryview(bytearray(BLOCK_BYTES))
-        reader = reader_for(stream.sock)
-        while self._take_block():
-            if sends:
-                stream.sock.sendall(block)
-            else:
-                reader.fill(block)
-
-    def _take_block(self) -> bool:
-        with self._lock:
-            self._bytes_left -= BLOCK_BYTES
-            return self._bytes_left >= 0
+        for nbytes in move_filler(stream.records, sends=sends):
+            with self._lock:
+                self._bytes_left -= nbytes
+                if self._bytes_left <= 0:
+                    return

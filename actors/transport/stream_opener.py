@@ -3,7 +3,7 @@
 The side that has accepted a bulk connection offers streams, if both hellos name a version that has them. Only
 the other side can be sure to reach its peer, so it opens the streams of both directions:
 
-    STREAM_BYTE | TLS handshake, with the contexts of all other connections | a StreamHello from each side | pieces
+    STREAM_BYTE | TLS handshake, with the contexts of all other connections | a StreamHello from each side | records
 
 A stream takes the path of its bulk connection: to the same address, or by a further call through the `tessera relay`.
 A link that a participant relays has no streams. Neither do participants with a limited rate take part.
@@ -18,6 +18,7 @@ import secrets
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import partial
 
 from actors.transport.connections.acceptor import STREAM_BYTE
@@ -41,6 +42,7 @@ from actors.transport.links.bundle import Bundle
 from actors.transport.links.link import PeerLink
 from actors.transport.security.tls import TlsContexts, peer_id_of
 from actors.transport.streams.limits import MAX_RELAYED_STREAMS, MAX_STREAMS_IN_ALL, WINDOW_BYTES
+from actors.transport.streams.records import RecordSocket, new_secret
 from actors.transport.streams.stream import Stream
 from actors.transport.tunnel.client import GuestSocket
 from actors.transport.wire.errors import IdentityError, WireError
@@ -130,14 +132,11 @@ class StreamOpener:
                 if isinstance(hello, LineHello):
                     if isinstance(plain, GuestSocket):
                         _write_hello(sock, Tunnelled())
-                    is_taken = self._take_test(sock, peer_id, hello)
-                else:
-                    is_taken = not is_too_often and self._take_stream(sock, peer_id, hello)
+                    self._take_test(sock, peer_id, hello)
+                elif not is_too_often:
+                    self._take_stream(sock, peer_id, hello)
             except (IdentityError, WireError) as error:
                 self._refusals.count("bad-stream", f"{peer_id[:8] or 'a peer'}: {error}", peer_id)
-                return
-            if is_taken:
-                stack.pop_all()
 
     async def close(self) -> None:
         """Wait for the threads, after all connections were closed."""
@@ -145,29 +144,26 @@ class StreamOpener:
         if self._streams or self._dials:
             await asyncio.wait(self._streams | self._dials, timeout=SHUTDOWN_S)
 
-    def _take_test(self, sock: ssl.SSLSocket, peer_id: str, hello: LineHello) -> bool:
-        refusal = self._line_tests.admit(peer_id, hello)
-        _write_hello(sock, refusal or LineHello(hello.run_id, hello.token, not hello.sends))
-        if refusal is None:
-            self._line_tests.serve(self._new_stream(sock), sends=not hello.sends)
-        return refusal is None
+    def _take_test(self, sock: ssl.SSLSocket, peer_id: str, hello: LineHello) -> None:
+        if (refusal := self._line_tests.admit(peer_id, hello)) is not None:
+            _write_hello(sock, refusal)
+            return
+        self._line_tests.serve(self._new_stream(_answer(sock, hello)), sends=not hello.sends)
 
-    def _take_stream(self, sock: ssl.SSLSocket, peer_id: str, hello: StreamHello) -> bool:
-        """Add a stream to the bundle that its hello names; return False if that has gone, or has enough."""
+    def _take_stream(self, sock: ssl.SSLSocket, peer_id: str, hello: StreamHello) -> None:
+        """Add a stream to the bundle that its hello names, unless that has gone, or has enough."""
         link = self._links.get(peer_id)
         if link is None:
             raise WireError("not-a-member", "it has a certificate of this run but is not a member")
         bundle = link.lanes[Lane.BULK].bundle
         if bundle is None or bundle.address is not None or bundle.token != hello.token:
-            return False
+            return
         sends = not hello.sends
         if not (bundle.connection.live and self._has_room(bundle, sends=sends)):
-            return False
+            return
         if sends and len(bundle.sender) >= bundle.count.wanted(self._loop.time()):
-            return False
-        _write_hello(sock, StreamHello(hello.token, sends))
-        self._add(bundle, sock, sends=sends)
-        return True
+            return
+        self._add(bundle, _answer(sock, hello), sends=sends)
 
     def _has_room(self, bundle: Bundle, *, sends: bool) -> bool:
         """Whether a bundle may have one more stream in a direction, without a look at the demand."""
@@ -179,18 +175,18 @@ class StreamOpener:
             most = min(most, MAX_RELAYED_STREAMS)
         return bundle.streams(sends=sends) + leaving < most
 
-    def _new_stream(self, sock: ssl.SSLSocket) -> Stream:
-        stream = Stream(sock)
+    def _new_stream(self, records: RecordSocket) -> Stream:
+        stream = Stream(records)
         self._streams.add(stream.closed)
         stream.closed.add_done_callback(self._streams.discard)
         return stream
 
-    def _add(self, bundle: Bundle, sock: ssl.SSLSocket, *, sends: bool) -> None:
+    def _add(self, bundle: Bundle, records: RecordSocket, *, sends: bool) -> None:
         if sends:
-            bundle.sender.add(self._new_stream(sock))
+            bundle.sender.add(self._new_stream(records))
         else:
-            open_window(sock, WINDOW_BYTES)
-            bundle.receiver.add(self._new_stream(sock))
+            open_window(records.sock, WINDOW_BYTES)
+            bundle.receiver.add(self._new_stream(records))
 
     def _open(self, bundle: Bundle, count: int, *, sends: bool) -> None:
         """Dial until a bundle has this many streams in one direction."""
@@ -216,18 +212,19 @@ class StreamOpener:
                     await _when_ready(sock, sock.do_handshake)
                     if peer_id_of(sock) != peer_id:
                         raise IdentityError("another participant answers there")
-                    _write_hello(sock, StreamHello(bundle.token, sends))
-                    await _read_hello(sock)
+                    hello = StreamHello(bundle.token, sends, new_secret())
+                    _write_hello(sock, hello)
+                    answer = await _read_hello(sock)
+                    records = RecordSocket.after_hellos(sock, hello.secret, answer.secret)
             except (OSError, ValueError, IdentityError, WireError) as error:
                 logger.info("cannot add a stream to the link to %s at %s: %r", peer_id[:8], address, error)
                 bundle.count.on_failed(self._loop.time())
                 return
-            stack.pop_all()
-        self._add(bundle, sock, sends=sends)
+        self._add(bundle, records, sends=sends)
 
 
 def _wrap(context: ssl.SSLContext, plain: socket.socket, *, server_side: bool) -> ssl.SSLSocket:
-    """Return a TLS socket that a thread can use later, which those of asyncio are not. Raises OSError."""
+    """Return a TLS socket whose connection a thread can take over later, unlike those of asyncio. Raises OSError."""
     plain.getpeername()  # Python 3.11 loses a socket that its peer has reset before it is wrapped
     return context.wrap_socket(plain, server_side=server_side, do_handshake_on_connect=False)
 
@@ -253,6 +250,13 @@ async def _when_ready[Result](sock: ssl.SSLSocket, call: Callable[[], Result]) -
 def _write_hello(sock: ssl.SSLSocket, hello: StreamHello | LineHello | Refusal | Tunnelled) -> None:
     """The buffer of a new socket has room for it. Raises OSError."""
     sock.sendall(build(LINK_MESSAGES, hello).buffers[0])
+
+
+def _answer(sock: ssl.SSLSocket, hello: StreamHello | LineHello) -> RecordSocket:
+    """Accept a hello, and take over its connection. Raises OSError or WireError."""
+    answer = replace(hello, sends=not hello.sends, secret=new_secret())
+    _write_hello(sock, answer)
+    return RecordSocket.after_hellos(sock, answer.secret, hello.secret)
 
 
 async def _read_hello(sock: ssl.SSLSocket) -> StreamHello | LineHello:

@@ -1,6 +1,6 @@
 """The rate of a link on several lines, through a relay and through a proxy, and its processor time, beside controls.
 
-Contenders alternate, and each figure is the median of the repetitions. docs/performance.md explains the figures.
+Contenders alternate, and each figure is the median of the repetitions. benchmarks/studies/slow_links.md explains them.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from statistics import median
 import psutil
 
 from actors.transport.security.identity import Identity, Owner
+from actors.transport.streams.limits import MAX_STREAMS
 from benchmarks.links import end, middle
 from benchmarks.links.end import RECEIVER, RUN_ID, SENDER, Transfer
 from benchmarks.links.line import HOSTS, line
@@ -51,6 +52,11 @@ class Measured:
     streams: float
     middle_core_s_per_gb: float = 0.0
     """That of the relay, the forwarder or the proxy."""
+
+    @property
+    def serial_s_per_gb(self) -> float:
+        """The time of the lock or of the busiest thread, whichever is more."""
+        return max(self.locked_s_per_gb, self.thread_s_per_gb)
 
 
 class Transfers:
@@ -142,7 +148,7 @@ def near(transfers: Transfers, repeats: int) -> dict[str, float]:
     ratios = [link.core_s_per_gb / tls.core_s_per_gb for link, tls in zip(ours, control, strict=True)]
     return {
         "link_cpu_ratio": median(ratios),
-        "serial_core_s_per_gb": median(max(link.locked_s_per_gb, link.thread_s_per_gb) for link in ours),
+        "serial_core_s_per_gb": median(link.serial_s_per_gb for link in ours),
         "locked_core_s_per_gb": median(link.locked_s_per_gb for link in ours),
         "link_core_s_per_gb": median(link.core_s_per_gb for link in ours),
         "tls_core_s_per_gb": median(tls.core_s_per_gb for tls in control),
@@ -153,6 +159,25 @@ def near(transfers: Transfers, repeats: int) -> dict[str, float]:
         "chunks_mb_per_s": median(link.mb_per_s for link in chunks),
         "chunks_core_s_per_gb": median(link.core_s_per_gb for link in chunks),
         "chunks_locked_core_s_per_gb": median(link.locked_s_per_gb for link in chunks),
+    }
+
+
+def wide(transfers: Transfers, repeats: int) -> dict[str, float]:
+    """The same link with all its streams, as on a node with many cores. What is serial then bounds such a node."""
+    contenders = [
+        Transfer("tessera", 2, 4, min_streams=MAX_STREAMS),
+        Transfer("tessera", 2, 4, CHUNK_BYTES, min_streams=MAX_STREAMS),
+    ]
+    with line(0) as namespaces:
+        ours, chunks = transfers.alternate(namespaces, contenders, repeats)
+    return {
+        "wide_serial_core_s_per_gb": median(link.serial_s_per_gb for link in ours),
+        "wide_thread_core_s_per_gb": median(link.thread_s_per_gb for link in ours),
+        "wide_core_s_per_gb": median(link.core_s_per_gb for link in ours),
+        "wide_mb_per_s": median(link.mb_per_s for link in ours),
+        "wide_streams": median(link.streams for link in ours),
+        "wide_chunks_serial_core_s_per_gb": median(link.serial_s_per_gb for link in chunks),
+        "wide_chunks_core_s_per_gb": median(link.core_s_per_gb for link in chunks),
     }
 
 
@@ -224,7 +249,7 @@ def _ratio(ours: Sequence[Measured], control: Sequence[Measured]) -> float:
     return median(one.mb_per_s / other.mb_per_s for one, other in zip(ours, control, strict=True))
 
 
-PARTS = {"near": near, "far": far, "home": home, "relayed": relayed, "proxied": proxied}
+PARTS = {"near": near, "wide": wide, "far": far, "home": home, "relayed": relayed, "proxied": proxied}
 
 
 def run(options: argparse.Namespace) -> dict[str, float]:

@@ -17,9 +17,11 @@ import ssl
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -53,6 +55,8 @@ class Transfer:
     message_bytes: int = 16 << 20
     through: str = ""
     """`relay` or `forwarder`, on the receiver's machine; or `proxy`, on the sender's. Each listens at the next port."""
+    min_streams: int = 0
+    """Without these, the link takes as many streams as its rate needs on this machine."""
 
 
 @REGISTRY.message(kind="bench.tensor", lane=Lane.BULK, tensors=1)
@@ -76,17 +80,20 @@ class Meter:
         self.nbytes: Callable[[], int] = lambda: 0
         self.streams: Callable[[], int] = lambda: 0
         self.pings: list[float] = []
-        self._unlocked_s: dict[int, float] = {}
+        self._unlocked_s: defaultdict[int, float] = defaultdict(float)
+        self._began: dict[int, float] = {}
+        """The threads that are in a timed call, and their processor time at its beginning."""
 
     def timed(self, call: Callable[..., Any], stands_for: int = 1) -> Callable[..., Any]:
         """Wrap a function that releases the lock for all its work. Each call counts this many times."""
 
         def wrapper(*arguments: Any) -> Any:
-            began = time.thread_time()
-            result = call(*arguments)
             thread = threading.get_ident()
-            self._unlocked_s[thread] = self._unlocked_s.get(thread, 0.0) + stands_for * (time.thread_time() - began)
-            return result
+            self._began[thread] = time.thread_time()
+            try:
+                return call(*arguments)
+            finally:
+                self._unlocked_s[thread] += stands_for * (time.thread_time() - self._began.pop(thread))
 
         return wrapper
 
@@ -108,6 +115,8 @@ class Meter:
     def _totals(self) -> dict[str, float]:
         core_s = time.process_time()
         locked_s = core_s - sum(self._unlocked_s.copy().values())
+        for thread, began in self._began.copy().items():  # a write can wait for long, with most of its work done
+            locked_s -= time.clock_gettime(time.pthread_getcpuclockid(thread)) - began
         return {"bytes": self.nbytes(), "seconds": time.monotonic(), "core_s": core_s, "locked_s": locked_s}
 
 
@@ -118,8 +127,9 @@ def _thread_seconds() -> dict[int, float]:
 class LinkEnd:
     """Takes the events of a transport."""
 
-    def __init__(self, identity: Identity, rank: int, meter: Meter) -> None:
-        self.transport = TcpTransport(identity, RUN_ID, REGISTRY, self, PROFILES["wan"])
+    def __init__(self, identity: Identity, rank: int, meter: Meter, min_streams: int) -> None:
+        profile = replace(PROFILES["wan"], min_streams=min_streams)
+        self.transport = TcpTransport(identity, RUN_ID, REGISTRY, self, profile)
         self.is_up = asyncio.Event()
         self.pings: asyncio.Queue[object] = asyncio.Queue()
         self._rank = rank
@@ -161,7 +171,7 @@ async def run_link(transfer: Transfer, folder: Path, hosts: list[str], port: int
     if transfer.through == "proxy" and rank == SENDER:
         importlib.import_module("actors.transport.connections.proxy").use_proxy(f"http://127.0.0.1:{port + 1}")
     other = peers[1 - rank].peer_id
-    end = LinkEnd(identities[rank], rank, meter)
+    end = LinkEnd(identities[rank], rank, meter, transfer.min_streams)
     transport = end.transport
     await transport.listen(hosts[rank], port)
     transport.relayed.hidden = not peers[rank].address
@@ -222,15 +232,35 @@ def run_control(transfer: Transfer, folder: Path, hosts: list[str], port: int, r
 
 
 def time_unlocked_calls(meter: Meter) -> None:
-    """Only the calls that encrypt and decrypt count as free of the lock. All else holds it, system calls included."""
+    """Only the calls in which streams encrypt, decrypt, write and read count as free of the lock. All else holds it."""
     try:
-        from actors.transport.streams import tls_reader
-    except ImportError:  # a release without streams
+        records = importlib.import_module("actors.transport.streams.records")
+    except ImportError:
+        _time_tls_calls(meter)
         return
+    new_cipher = records.AESGCM
+    take_socket = records.RecordSocket.__init__
+
+    def timed_cipher(key: bytes) -> SimpleNamespace:
+        cipher = new_cipher(key)
+        return SimpleNamespace(
+            encrypt_into=meter.timed(cipher.encrypt_into), decrypt_into=meter.timed(cipher.decrypt_into)
+        )
+
+    class TimedSocket(socket.socket):
+        sendall = meter.timed(socket.socket.sendall)
+        recv_into = meter.timed(socket.socket.recv_into)
+
+    def take_timed_socket(self: object, sock: socket.socket, *secrets: bytes) -> None:
+        take_socket(self, TimedSocket(fileno=sock.detach()), *secrets)
+
+    vars(records)["AESGCM"] = timed_cipher
+    records.RecordSocket.__init__ = take_timed_socket
+
+
+def _time_tls_calls(meter: Meter) -> None:
+    """The streams of version 0.12 use `ssl` for everything."""
     ssl.SSLSocket.send = meter.timed(ssl.SSLSocket.send)  # type: ignore[method-assign]
-    if hasattr(tls_reader, "_BufferReader") and (library := vars(tls_reader)["openssl"]()) is not None:  # 0.11
-        library.BIO_read = meter.timed(library.BIO_read)
-        return
     reads = itertools.count()
     timed_read = meter.timed(lambda sock, size, buffer: sock._sslobj.read(size, buffer), TIMED_READS)
 

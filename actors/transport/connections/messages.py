@@ -5,7 +5,7 @@ Hello and Refusal never change their fields, so that two incompatible versions c
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from actors.transport.wire.schema import Lane, MessageRegistry
 
@@ -174,6 +174,8 @@ class StreamHello:
     token: str
     sends: bool
     """Whether the tensors will come from the side that says this."""
+    secret: bytes = field(repr=False)
+    """Gives the keys of all that this side sends after its hello; see `streams.records`."""
 
 
 @dataclass(frozen=True)
@@ -184,6 +186,7 @@ class LineHello:
     token: str
     """The same for all connections of one measurement."""
     sends: bool
+    secret: bytes = field(repr=False)
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import operator
 import socket
 import ssl
 import struct
@@ -329,7 +330,7 @@ class SendState(NamedTuple):
         """Return the totals of both connections."""
         if other is None:
             return self
-        return SendState(*(own + others for own, others in zip(self, other, strict=True)))
+        return SendState(*map(operator.add, self, other, strict=True))
 
 
 def send_state(sock: socket.socket | None) -> SendState | None:

@@ -59,6 +59,8 @@ def _context(identity: Identity, side: int) -> ssl.SSLContext:
     check_private(identity.key_path)
     context = ssl.SSLContext(side)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
+    # A system may turn on TLS in the kernel, which would stay on the socket when a stream goes on with its own records.
+    context.options &= ~getattr(ssl, "OP_ENABLE_KTLS", 0)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cafile=str(identity.ca_path))

@@ -1,4 +1,4 @@
-"""Parallel streams: further TLS connections of a link, which carry the payloads of its large messages in threads.
+"""Parallel streams: further connections of a link, which carry the payloads of its large messages in threads.
 
 One TCP connection carries one window in a round trip, and the event loop encrypts on one core. So a sender whose bulk
 lane is fast takes streams (`stream_count`). Each has one direction, and a thread at each end.
@@ -11,6 +11,7 @@ The receiver admits a header as it admits any other, and its threads then decryp
 Messages are delivered in the order of their headers. Streams belong to one bulk connection. If one of them breaks, that
 connection and all its streams are closed, and the link continues after the last delivered message, as after any break.
 
-Where to look: `sending` and `receiving` have the threads, and `limits` has the figures for planners. Outside this
-folder, `stream_opener` negotiates and authenticates streams, and `links.bundle` has those of one connection.
+Where to look: `sending` and `receiving` have the threads, `records` the encryption, and `limits` the figures for
+planners. Outside this folder, `stream_opener` negotiates and authenticates streams, and `links.bundle` has those of one
+connection.
 """

@@ -6,8 +6,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from actors.transport.streams.records import RecordSocket
 from actors.transport.streams.stream import END, PIECE_BYTES, PIECE_HEAD, Stream, Wakeup
-from actors.transport.streams.tls_reader import RecordReader, reader_for
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.values import Array
 
@@ -40,7 +40,7 @@ class PieceReceiver:
     """The receiving streams of one bulk connection. Its public methods are called in the event loop.
 
     A stream is not read beyond the head of a piece until the payload is expected. So the limits of the bulk connection
-    hold for all streams, and they take no memory of their own.
+    hold for all streams, and each takes only the memory for one record.
 
     Args:
         arrived: called with the number of new bytes, at the latest when a payload is complete.
@@ -107,22 +107,18 @@ class PieceReceiver:
     # In the thread of a stream
 
     def _receive_pieces(self, stream: Stream) -> None:
-        head = memoryview(bytearray(PIECE_HEAD.size))
-        reader = reader_for(stream.sock)
-        reader.fill(head)
-        while head != END:
-            self._receive_piece(reader, *PIECE_HEAD.unpack(head))
-            reader.fill(head)
-        stream.sock.sendall(END)
+        while (head := stream.records.receive(PIECE_HEAD.size)) != END:
+            self._receive_piece(stream.records, *PIECE_HEAD.unpack(head))
+        stream.records.send(END)
 
-    def _receive_piece(self, reader: RecordReader, number: int, index: int) -> None:
+    def _receive_piece(self, records: RecordSocket, number: int, index: int) -> None:
         payload = self._begin(number, index)
         start = index * PIECE_BYTES
         size = min(PIECE_BYTES, payload.nbytes - start)
         if payload.target is None:
-            reader.fill(memoryview(bytearray(size)))
+            records.receive(size)
         else:
-            reader.fill(payload.target.data[start : start + size])
+            records.receive_into(payload.target.data[start : start + size])
         with self._lock:
             payload.missing -= 1
             self._new_bytes += size
@@ -134,12 +130,8 @@ class PieceReceiver:
 
     def _begin(self, number: int, index: int) -> Payload:
         """Wait until a payload is expected, and claim one of its pieces. Raises WireError."""
-        with self._lock:
-            awaited = None
-            if number >= self._payloads and not self._is_closed:
-                awaited = self._awaited.setdefault(number, threading.Event())
-        if awaited is not None:
-            awaited.wait()  # at most until the bulk connection closes
+        if number >= self._payloads:  # that count only grows
+            self._wait_for_header(number)
         with self._lock:
             payload = self._incomplete.get(number)
             # Counting a piece twice would deliver memory that was never written.
@@ -147,3 +139,10 @@ class PieceReceiver:
                 raise WireError("bad-piece", f"piece {index} of payload {number} is not missing")
             payload.begun.add(index)
         return payload
+
+    def _wait_for_header(self, number: int) -> None:
+        with self._lock:
+            if number < self._payloads or self._is_closed:
+                return
+            awaited = self._awaited.setdefault(number, threading.Event())
+        awaited.wait()  # at most until the bulk connection closes

@@ -10,8 +10,9 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 from actors.transport.streams.stream import END, PIECE_BYTES, PIECE_HEAD, Stream, Wakeup
-from actors.transport.streams.tls_reader import RecordReader
 
 _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else 0)
 """The Python of conda lacks this name, although the kernel has the option."""
@@ -84,7 +85,7 @@ class PieceSender:
         """Send over one more stream."""
         if _TCP_NOTSENT_LOWAT:  # a stream then takes a piece only when its window has room soon
             with contextlib.suppress(OSError):
-                stream.sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, PIECE_BYTES)
+                stream.sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, PIECE_BYTES // 2)
         self._streams.add(stream)
         with self._changed:
             self._active.append(stream)
@@ -134,8 +135,8 @@ class PieceSender:
     def _send_pieces(self, stream: Stream) -> None:
         while self._send_piece(stream):
             pass
-        stream.sock.sendall(END)
-        RecordReader(stream.sock).fill(memoryview(bytearray(len(END))))  # the answer shows that all has arrived
+        stream.records.send(END)
+        stream.records.receive(len(END))  # the answer shows that all has arrived
 
     def _send_piece(self, stream: Stream) -> bool:
         """Wait for a piece and send it; return False if the stream is to end instead."""
@@ -151,7 +152,7 @@ class PieceSender:
             is_drained = not (piece.is_background or self._ordinary_pieces)
         if is_drained:
             self._drained()
-        stream.sock.sendall(piece.head)
-        for part in piece.parts:
-            stream.sock.sendall(part)
+        # Unlike `bytes.join`, numpy copies without the GIL.
+        body = piece.parts[0] if len(piece.parts) == 1 else np.concatenate(piece.parts).data
+        stream.records.send(piece.head, body)
         return True

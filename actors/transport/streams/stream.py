@@ -1,6 +1,6 @@
 """One stream: its connection, its thread, and the pieces that it carries.
 
-    piece    number of the payload u64 | index of the piece u32 | bytes        big endian, inside TLS
+    piece    number of the payload u64 | index of the piece u32 | bytes        big endian, in two records
 
 Both ends count the payloads whose headers have passed the bulk connection. Each piece has `PIECE_BYTES`, except the
 last one of its payload. A sender that gives a stream back writes `END`, and the receiver answers with the same.
@@ -11,32 +11,33 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import ssl
 import struct
 import threading
 from collections.abc import Callable
 
+from actors.transport.streams.records import MAX_RECORD_BYTES, RecordSocket
+
 THREAD_NAME = "tessera-stream"
 PIECE_HEAD = struct.Struct(">QI")
 END = b"\xff" * PIECE_HEAD.size
-PIECE_BYTES = 1 << 20
-"""With less, threads take the interpreter's lock more often; with more, a message waits longer for a slow stream."""
+PIECE_BYTES = MAX_RECORD_BYTES
+"""With less, threads take the GIL more often. With more, a piece would not fit TCP's window, and wait a round trip."""
 
 
-def end_at_once(sock: ssl.SSLSocket) -> None:
+def end_at_once(sock: socket.socket) -> None:
     """End a connection that another thread may be using. That thread gets an error, and the socket stays open."""
     with contextlib.suppress(OSError):
         # Closing then drops what is not sent yet. Nobody waits for it, and the next connection needs the line.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        # The method of SSLSocket would free the state of TLS, which the thread still uses.
-        socket.socket.shutdown(sock, socket.SHUT_RDWR)
+        sock.shutdown(socket.SHUT_RDWR)
 
 
 class Stream:
     """An authenticated connection that a thread reads or writes. All methods are called in the event loop."""
 
-    def __init__(self, sock: ssl.SSLSocket) -> None:
-        self.sock = sock
+    def __init__(self, records: RecordSocket) -> None:
+        self.records = records
+        self.sock = records.sock
         self._loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[None] = self._loop.create_future()
         """Done when the thread has ended and the socket is closed."""

@@ -133,19 +133,19 @@ def read_frame(connection: ssl.SSLSocket, *, skips_gossip: bool = False) -> byte
     skips_gossip: while a long request arrives, a participant takes the connection for a member's, and gossips on it.
     """
     for _ in range(MAX_SKIPPED):
-        head = _exactly(connection, 4)
+        head = read_exactly(connection, 4)
         size = int.from_bytes(head[1:], "big")
         if not (skips_gossip and head[0] in (FrameKind.DATA, FrameKind.ENVELOPE) and size <= MAX_FRAME):
             break
-        _exactly(connection, size)
+        read_exactly(connection, size)
     if head[0] == FrameKind.BYE:
         raise ConnectionResetError("it has closed the connection without an answer")
     if head[0] not in ANSWERS or size > (MAX_FRAME if head[0] == FrameKind.NOTICE else FRAME_BYTES):
         raise WireError("no-hello", "this is no hello")
-    return _exactly(connection, size)
+    return read_exactly(connection, size)
 
 
-def _exactly(connection: ssl.SSLSocket, size: int) -> bytes:
+def read_exactly(connection: ssl.SSLSocket, size: int) -> bytes:
     data = b""
     while len(data) < size:
         part = connection.recv(size - len(data))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+import socket
 import ssl
 import time
 from collections.abc import Iterator
@@ -18,17 +19,17 @@ from actors.transport.connections.address import split_address
 from actors.transport.connections.messages import LINK_MESSAGES, LineHello, Refusal, Tunnelled
 from actors.transport.connections.proxy import ProxiedSocket
 from actors.transport.connections.sockets import acked_bytes, connect_blocking, set_options, shortest_round_trip_s
-from actors.transport.line_tests import BLOCK_BYTES, TEST_BYTES
+from actors.transport.line_tests import TEST_BYTES, move_filler
 from actors.transport.security.tls import client_context
 from actors.transport.stream_opener import MAX_HELLO_BYTES
 from actors.transport.streams.limits import MAX_RELAYED_STREAMS, MAX_STREAMS
+from actors.transport.streams.records import RecordSocket, new_secret
 from actors.transport.streams.stream import end_at_once
 from actors.transport.streams.stream_count import FULL_WINDOW_BYTES, THREAD_BYTES_PER_S
-from actors.transport.streams.tls_reader import RecordReader, reader_for
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.frame import PREFIX, build, read_header, read_prefix
 from orchestrator.run.doctor.finding import Finding, Level, good
-from orchestrator.run.doctor.greeting import TIMEOUT_S, Greeter
+from orchestrator.run.doctor.greeting import TIMEOUT_S, Greeter, read_exactly
 
 # A transfer takes this many round trips, within these seconds. Its first half, with TCP's slow start, does not count.
 ROUND_TRIPS = 30
@@ -40,8 +41,6 @@ BYTES_OF_SEVERAL = TEST_BYTES * 5 // 16
 THREADS = 8
 """The connections for a line that is fast and near."""
 SAMPLE_S = 0.02
-SMALL_BLOCK_BYTES = 16 << 10
-"""What a connection reads at once at first, so that a slow line is counted finely enough."""
 
 
 class LineRefusedError(ConnectionError):
@@ -60,27 +59,20 @@ class Line:
 class _Transfer:
     """One connection that moves filler until it is ended."""
 
-    def __init__(self, sock: ssl.SSLSocket, *, sends: bool) -> None:
-        self.sock = sock
+    def __init__(self, records: RecordSocket, *, sends: bool) -> None:
+        self._records = records
         self._sends = sends
         self._moved = 0
 
     def arrived_bytes(self) -> int:
         """Return what has arrived. Where the system does not say that of an upload, what it has taken counts."""
-        acked = acked_bytes(self.sock) if self._sends else None
+        acked = acked_bytes(self._records.sock) if self._sends else None
         return self._moved if acked is None else acked
 
     def run(self) -> None:
         """Raises OSError when the connection ends."""
-        block = memoryview(bytearray(BLOCK_BYTES))
-        reader = reader_for(self.sock)
-        while True:
-            part = block[: max(SMALL_BLOCK_BYTES, self._moved // 100)]
-            if self._sends:
-                self.sock.sendall(part)
-            else:
-                reader.fill(part)
-            self._moved += len(part)
+        for nbytes in move_filler(self._records, sends=self._sends):
+            self._moved += nbytes
 
 
 class LineMeter:
@@ -114,10 +106,8 @@ class LineMeter:
         """Return the bytes per second of several connections together."""
         with contextlib.ExitStack() as sockets, ThreadPoolExecutor(connections) as pool:
             dials = [pool.submit(self._connect, sends=sends) for _ in range(connections)]
-            socks = [sockets.enter_context(dial.result()) for dial in dials if dial.exception() is None]
-            for dial in dials:
-                dial.result()
-            transfers = [_Transfer(sock, sends=sends) for sock in socks]
+            socks = [sockets.enter_context(dial.result().sock) for dial in dials if dial.exception() is None]
+            transfers = [_Transfer(dial.result(), sends=sends) for dial in dials]
             runs = [pool.submit(transfer.run) for transfer in transfers]
             seconds = min(MAX_TRANSFER_S, max(MIN_TRANSFER_S, ROUND_TRIPS * self._round_trip_s))
             samples = [(time.monotonic(), 0)]
@@ -134,11 +124,11 @@ class LineMeter:
         ended_at, bytes_after = samples[-1]
         return (bytes_after - bytes_before) / (ended_at - began)
 
-    def _kernels_round_trip_s(self, sock: ssl.SSLSocket) -> float:
+    def _kernels_round_trip_s(self, sock: socket.socket) -> float:
         """Return 0 if the kernel does not know it, as when its connection ends at a proxy or a relay."""
         return 0.0 if self._is_proxied or self._is_tunnelled else shortest_round_trip_s(sock)
 
-    def _connect(self, *, sends: bool) -> ssl.SSLSocket:
+    def _connect(self, *, sends: bool) -> RecordSocket:
         with contextlib.ExitStack() as stack:
             plain = stack.enter_context(connect_blocking(*self._address, TIMEOUT_S))
             self._is_proxied = isinstance(plain, ProxiedSocket)
@@ -146,28 +136,26 @@ class LineMeter:
             plain.sendall(STREAM_BYTE)
             sock = stack.enter_context(self._context.wrap_socket(plain))
             began = time.monotonic()
-            sock.sendall(build(LINK_MESSAGES, LineHello(self._run_id, self._token, sends)).buffers[0])
-            answer = _read_answer(RecordReader(sock))
+            hello = LineHello(self._run_id, self._token, sends, new_secret())
+            sock.sendall(build(LINK_MESSAGES, hello).buffers[0])
+            answer = _read_answer(sock)
             if isinstance(answer, Tunnelled):
                 self._is_tunnelled = True
-                answer = _read_answer(RecordReader(sock))
+                answer = _read_answer(sock)
             if isinstance(answer, Refusal):
                 raise LineRefusedError(answer.detail)
+            if not isinstance(answer, LineHello):
+                raise WireError("no-hello", f"{type(answer).__name__} arrived instead of a hello")
             # The answer's time includes the participant's work, so the kernel's figure is the better one.
             round_trip_s = self._kernels_round_trip_s(sock) or time.monotonic() - began
             self._round_trip_s = min(self._round_trip_s, round_trip_s)
             sock.setblocking(True)
-            stack.pop_all()
-        return sock
+            return RecordSocket.after_hellos(sock, hello.secret, answer.secret)
 
 
-def _read_answer(reader: RecordReader) -> object:
-    head = memoryview(bytearray(PREFIX.size))
-    reader.fill(head)
-    prefix = read_prefix(head)
-    header = memoryview(bytearray(min(prefix.header, MAX_HELLO_BYTES)))
-    reader.fill(header)
-    return read_header(LINK_MESSAGES, prefix, header)[1]
+def _read_answer(sock: ssl.SSLSocket) -> object:
+    prefix = read_prefix(read_exactly(sock, PREFIX.size))
+    return read_header(LINK_MESSAGES, prefix, read_exactly(sock, min(prefix.header, MAX_HELLO_BYTES)))[1]
 
 
 def check_line(greeter: Greeter | None, address: str) -> Iterator[Finding]:
@@ -185,9 +173,7 @@ def check_line(greeter: Greeter | None, address: str) -> Iterator[Finding]:
         text = f"the participant allows no measurement: {error}"
         yield Finding(about, Level.WARNING, text, "Try again later, or measure against another participant")
     except OSError, WireError:
-        remedy = (
-            "Name the own port of a participant of this run that has Tessera 0.11 or later, or a relay that has 0.12"
-        )
+        remedy = "Name the port of a participant of this run, or of its relay, that has the same version of Tessera"
         yield Finding(about, Level.WARNING, "the measurement was cut off", remedy)
     else:
         up, down, round_trip = (rounded(value) for value in (line.up_mbps, line.down_mbps, line.round_trip_ms))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import ssl
 import sys
 import threading
 from dataclasses import replace
@@ -16,7 +15,7 @@ import pytest
 
 from actors.transport.connections.acceptor import STREAM_BYTE
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import StreamHello, StreamsWanted
+from actors.transport.connections.messages import LINK_MESSAGES, StreamHello, StreamsWanted
 from actors.transport.connections.peer_usage import WORK_AT_ONCE
 from actors.transport.connections.profile import PROFILES
 from actors.transport.connections.sockets import acked_bytes, delivery_rate, shortest_round_trip_s
@@ -27,8 +26,9 @@ from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import client_context
 from actors.transport.streams import stream_count
 from actors.transport.streams.limits import WINDOW_BYTES
+from actors.transport.streams.records import TAG_BYTES, RecordSocket, new_secret
 from actors.transport.streams.stream import PIECE_BYTES, PIECE_HEAD, THREAD_NAME
-from actors.transport.wire.frame import MIN_STRIPED, build, striped_head
+from actors.transport.wire.frame import MIN_STRIPED, PREFIX, build, read_header, read_prefix, striped_head
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Path as LinkPath
 from tests.actors.transport.helpers import (
@@ -254,23 +254,22 @@ def test_a_connection_that_another_participant_has_made_possible_gets_no_streams
     virtually(run)
 
 
-def open_stream(identity: Identity, address: str, hello: object) -> ssl.SSLSocket | None:
+def open_stream(identity: Identity, address: str, hello: object) -> RecordSocket | None:
     """Return a stream that was accepted, or None."""
     with socket.create_connection(split_address(address), TIMEOUT_S) as plain, contextlib.suppress(OSError):
         plain.sendall(STREAM_BYTE)
-        with contextlib.ExitStack() as stack:
-            sock = stack.enter_context(client_context(identity).wrap_socket(plain))
+        with client_context(identity).wrap_socket(plain) as sock:
             sock.sendall(wire(hello))
-            if sock.recv(1024):
-                stack.pop_all()
-                return sock
+            if frame := sock.recv(1024):
+                _, answer, _ = read_header(LINK_MESSAGES, read_prefix(frame[: PREFIX.size]), frame[PREFIX.size :])
+                return RecordSocket.after_hellos(sock, hello.secret, answer.secret)
     return None
 
 
 def test_only_the_peer_of_a_connection_adds_streams_and_only_up_to_the_limit(tmp_path: Path) -> None:
     async def run() -> None:
         a, b = await pair(tmp_path, profile=replace(QUICK, max_streams=2))
-        hello = StreamHello(bundle(b, a).token, sends=True)
+        hello = StreamHello(bundle(b, a).token, sends=True, secret=new_secret())
         stranger = invite(Owner.create(tmp_path / "other-owner"), tmp_path, "eve")
         stranger.ca_path.write_bytes(a.identity.ca_path.read_bytes())
         no_member = invite(Owner.load(tmp_path / "owner"), tmp_path, "mallory")
@@ -291,20 +290,68 @@ def test_only_the_peer_of_a_connection_adds_streams_and_only_up_to_the_limit(tmp
         await chat(a, b, "the link works")
         await close(a, b)
         for stream in streams[:2]:
-            stream.close()
+            stream.sock.close()
 
     virtually(run)
+
+
+async def announce(node: Node, other: Node, size: int) -> RecordSocket:
+    """Send the header of a striped message, and return a stream for its pieces."""
+    hello = StreamHello(bundle(other, node).token, sends=True, secret=new_secret())
+    stream = await asyncio.to_thread(open_stream, node.identity, other.peer.address, hello)
+    stream.sock.settimeout(TIMEOUT_S)
+    bulk_lane(node, other).connection.write(striped_head(build(REGISTRY, Bulk(0), [values(0, size)])))
+    return stream
+
+
+@pytest.mark.parametrize("fault", ["changed", "cut"])
+def test_a_piece_that_is_spoilt_on_its_way_is_not_delivered_and_blames_nobody(tmp_path: Path, fault: str) -> None:
+    async def run() -> None:
+        a, b = await pair(tmp_path)
+        connection = bulk_lane(b, a).connection
+        stream = await announce(a, b, MIN_STRIPED)
+        with stream.sock:
+            stream.send(PIECE_HEAD.pack(0, 0))
+            if fault == "changed":
+                await asyncio.to_thread(stream.sock.sendall, bytes(MIN_STRIPED + TAG_BYTES))
+            else:
+                stream.sock.shutdown(socket.SHUT_WR)
+            await connection.closed
+        assert b.events.messages == []
+        assert b.transport.refused == {}
+        await send(a, b, 0, 10)
+        await b.events.message_count(1)
+        await close(a, b)
+
+    virtually(run)
+
+
+def test_each_stream_and_direction_has_a_secret_of_its_own(tmp_path: Path, monkeypatch) -> None:
+    own_secrets = []
+    take_over = RecordSocket.after_hellos
+
+    def noting(tls, own_secret: bytes, peer_secret: bytes) -> RecordSocket:
+        own_secrets.append(own_secret)
+        return take_over(tls, own_secret, peer_secret)
+
+    monkeypatch.setattr(RecordSocket, "after_hellos", noting)
+
+    async def run() -> None:
+        await close(*await pair(tmp_path, profile=WIDE))
+
+    virtually(run)
+    assert len(set(own_secrets)) == len(own_secrets) == 4 * WIDE.min_streams
 
 
 @pytest.mark.parametrize("indices", [(0, 0), (2,)])
 def test_a_piece_that_is_not_missing_ends_the_connection_and_delivers_nothing(tmp_path: Path, indices) -> None:
     async def run() -> None:
         a, b = await pair(tmp_path)
-        stream = await asyncio.to_thread(open_stream, a.identity, b.peer.address, StreamHello(bundle(b, a).token, True))
-        bulk_lane(a, b).connection.write(striped_head(build(REGISTRY, Bulk(0), [values(0, 2 * PIECE_BYTES)])))
-        pieces = bytes(PIECE_BYTES).join(PIECE_HEAD.pack(0, index) for index in indices)
-        with stream:
-            await asyncio.to_thread(stream.sendall, pieces)
+        stream = await announce(a, b, 2 * PIECE_BYTES)
+        with stream.sock:
+            for index in indices[:-1]:
+                await asyncio.to_thread(stream.send, PIECE_HEAD.pack(0, index), bytes(PIECE_BYTES))
+            stream.send(PIECE_HEAD.pack(0, indices[-1]))
             await b.events.until(lambda: "bad-piece" in b.transport.refused, "the refusal")
         assert b.events.messages == []
         await send(a, b, 0, 10)

@@ -82,7 +82,7 @@ def test_a_participant_refuses_or_ends_a_measurement(tmp_path: Path, monkeypatch
 def test_measurements_are_bounded_in_number_and_in_time() -> None:
     async def run() -> None:
         tests = LineTests(RUN, lambda: True)
-        hellos = [LineHello(RUN, str(number), sends=True) for number in range(TESTS_PER_HOUR + 1)]
+        hellos = [LineHello(RUN, str(number), sends=True, secret=bytes(32)) for number in range(TESTS_PER_HOUR + 1)]
         for hello in hellos[:-1]:
             assert tests.admit("ann", hello) is None
         assert tests.admit("bob", hellos[-1]).reason == "too-often"
