@@ -22,8 +22,10 @@ from orchestrator.run.slurm import common_start
 
 RESTART_S = 15.0
 """A lab's command is silent for this long when it starts, and again after each run."""
-CALM_S = 120.0
-"""While nothing has changed for a minute, the rules are asked only this often."""
+CALM_S = 900.0
+"""While nothing has changed for a minute, the rules are asked only this often, and at their deadlines."""
+REQUEUE_S = 120.0
+"""Slurm keeps a requeued job from starting for this long, which is the default of its `cred_expire`."""
 
 
 class _Phase(Enum):
@@ -69,7 +71,9 @@ class _Lab:
     is_running: bool = False
     is_leaving: bool = False
     has_stepped: bool = False
+    waits_until: float = math.inf
     fruitless_starts: int = 0
+    stalled_since: float = math.inf
     queues_s: list[float] = field(default_factory=list)
 
 
@@ -85,7 +89,10 @@ class Outcome:
     allocated_s: float = 0.0
     training_s: float = 0.0
     """These two are sums over the labs."""
+    stalled_s: float = 0.0
+    """The time in which the present labs have no cut."""
     requeues: int = 0
+    holds: int = 0
 
 
 class Replay:
@@ -137,8 +144,12 @@ class Replay:
         if run.phase in (_Phase.STARTING, _Phase.SAVING):
             due.append(run.until)
         for lab in self._labs.values():
-            due += [lab.job.start, lab.job.end - self._notice_s, lab.job.end]
+            due += [lab.job.start, lab.job.end - self._notice_s, lab.job.end, lab.waits_until]
+        if run.phase is _Phase.RESTING:
+            due += [since + self._config.layout.lost_lab_wait_s for _, since in run.lacks_since.values()]
         self._now = min(at for at in due if at > now)
+        if not any(all(self._labs[name].idle for name in cut.labs) for cut in self._cuts):
+            self.outcome.stalled_s += self._now - now
         self.outcome.allocated_s += (self._now - now) * sum(lab.idle is not None for lab in self._labs.values())
         self.outcome.training_s += (self._now - now) * (run.phase is _Phase.TRAINING) * len(self._members())
 
@@ -246,6 +257,7 @@ class Replay:
             queued_s=lab.job.queued_s,
             fruitless_starts=lab.fruitless_starts,
             recent_queues_s=lab.queues_s,
+            stalled_since=lab.stalled_since,
         )
         lab.silent_until = self._now + RESTART_S
         self._changed_at = self._now
@@ -262,6 +274,7 @@ class Replay:
             self._end_participants()
         elif lab.is_running:
             self._enter(_Phase.RESTING)
+        assert lab.idle is not None
         fruitless_starts = 0 if lab.has_stepped else lab.fruitless_starts + 1
         self._labs[lab.name] = _Lab(
             lab.name,
@@ -270,6 +283,7 @@ class Replay:
             word=lab.word,
             heard_at=lab.heard_at,
             fruitless_starts=fruitless_starts,
+            stalled_since=lab.idle.stalled_since,
             queues_s=lab.queues_s,
         )
         self._changed_at = self._now
@@ -295,11 +309,15 @@ class Replay:
                         self._stopped_at = None
         assert lab.idle is not None
         for left in lab.idle.handle(self._now, awaited, has_stepped=lab.has_stepped):
-            if isinstance(left, common_start.Requeue):
-                self._requeue(lab, left.begin)
-            elif isinstance(left, common_start.Hold):
-                self._requeue(lab, self._now + HELD_S)
-                self._labs[lab.name].fruitless_starts = 0
+            match left:
+                case common_start.Wait(until=until):
+                    lab.waits_until = until
+                case common_start.Requeue(begin=begin):
+                    self._requeue(lab, max(begin, self._now + REQUEUE_S))
+                case common_start.Hold():
+                    self.outcome.holds += 1
+                    self._requeue(lab, self._now + HELD_S)
+                    self._labs[lab.name].fruitless_starts = 0
 
     def _requeue(self, lab: _Lab, begin: float) -> None:
         self.outcome.requeues += 1

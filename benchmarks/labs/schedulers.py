@@ -16,6 +16,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.config.yaml_text import read_yaml_text
 
 COLUMNS = ("lab", "start_min", "end_min")
+MONTH_S = 30 * 86_400.0
 
 
 @dataclass(frozen=True)
@@ -74,6 +75,26 @@ class TracedQueue:
             return Job(math.inf, math.inf, math.inf, 0.0)
         start, end = self._periods[place]
         return Job(max(start, eligible), end, end, max(0.0, start - eligible))
+
+
+def uneven_month(seed: int) -> dict[str, list[tuple[float, float]]]:
+    """Draw the periods of four labs that use what a busy cluster has left over.
+
+    At three labs, half of the stays take minutes and over half of the gaps too. The others take hours to days.
+    """
+    trace = {}
+    for number, short_share in enumerate((0.55, 0.55, 0.55, 0.0)):
+        draw = random.Random(f"month {seed} lab {number}")
+        long_gap_s = 3600 * draw.uniform(2, 8)
+        periods = []
+        start = -MONTH_S  # the month begins in the midst of them
+        while start < MONTH_S:
+            end = start + draw.lognormvariate(math.log(600 if draw.random() < short_share else 11 * 3600), 1.2)
+            if end > 0:
+                periods.append((max(0.0, start), min(end, MONTH_S)))
+            start = end + draw.lognormvariate(math.log(300 if draw.random() < short_share + 0.1 else long_gap_s), 1.2)
+        trace[f"lab-{number + 1}"] = periods
+    return trace
 
 
 def read_trace(path: Path) -> dict[str, list[tuple[float, float]]]:

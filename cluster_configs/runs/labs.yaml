@@ -20,7 +20,7 @@ local:
   activation_checkpointing: auto  # only what a GPU has no room for is recomputed
 mesh:
   profile: wan  # 8 bits a value between the stages; codec.name=dense rounds nothing
-  idle_limit_s: 600  # a job that waits longer for other labs requeues for the next full hour
+  # idle_limit_s: 600  # a job that waits longer requeues for the next full hour: fewer idle GPUs, and fewer steps
   # max_idle_s: 0  # each lab's job waits at most 90 minutes. If its centre allows more, the labs gain far more
 train:
   steps: 40000

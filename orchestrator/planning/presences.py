@@ -44,6 +44,7 @@ class _Job:
         self._mean_queue_s = 3600 * JOB_HOURS * (1 / share - 1)
         self._queues_s: list[float] = []
         self._fruitless_starts = 0
+        self._stalled_since = math.inf
         self._rule: IdleRule | None = None
         self._signal_at = math.inf
         self._leaving: Requeue | Hold | None = None
@@ -67,6 +68,7 @@ class _Job:
                 queued_s=self._queues_s[-1],
                 fruitless_starts=self._fruitless_starts,
                 recent_queues_s=self._queues_s,
+                stalled_since=self._stalled_since,
             )
             self._fruitless_starts += 1
             self._has_stepped = False
@@ -99,6 +101,8 @@ class _Job:
     def _submit(self, eligible: float) -> None:
         queued_s = self._random.expovariate(1) * self._mean_queue_s
         self._queues_s = [*self._queues_s, queued_s][-REMEMBERED_QUEUES:]
+        if self._rule is not None:
+            self._stalled_since = self._rule.stalled_since
         self._rule = None
         self._leaving = None
         self.due = eligible + queued_s

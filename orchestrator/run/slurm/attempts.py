@@ -43,9 +43,15 @@ def idle_since() -> float:
     return _numbers(".idle").get(restart_count(), math.inf)
 
 
-def note_idle_since(since: float) -> None:
-    """Store it for the next process."""
-    _write(".idle", _BY_ATTEMPT.dump_json({restart_count(): since} if since < math.inf else {}))
+def stalled_since() -> float:
+    """Return the `IdleRule.stalled_since` that any earlier process of this job has noted."""
+    return min(_numbers(".stalled").values(), default=math.inf)
+
+
+def note_waits(idle_since: float, stalled_since: float) -> None:
+    """Store both for the next process."""
+    for suffix, since in ((".idle", idle_since), (".stalled", stalled_since)):
+        _write(suffix, _BY_ATTEMPT.dump_json({restart_count(): since} if since < math.inf else {}))
 
 
 def count_failure(most: int) -> int:

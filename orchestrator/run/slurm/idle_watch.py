@@ -89,10 +89,10 @@ class IdleWatch:
         if state.has_stepped and not self._has_stepped:
             self._has_stepped = True
             attempts.count_from_here()
-        idle_since = self._rule.idle_since
+        noted = self._rule.idle_since, self._rule.stalled_since
         effects = self._rule.handle(now, state.awaited, has_stepped=state.has_stepped)
-        if self._rule.idle_since != idle_since:
-            attempts.note_idle_since(self._rule.idle_since)
+        if (self._rule.idle_since, self._rule.stalled_since) != noted:
+            attempts.note_waits(self._rule.idle_since, self._rule.stalled_since)
         for effect in effects:
             try:
                 self._execute(now, effect)
@@ -118,6 +118,7 @@ class IdleWatch:
             fruitless_starts=attempts.fruitless_starts(),
             recent_queues_s=attempts.recent_queues_s(queued_s),
             idle_since=attempts.idle_since(),
+            stalled_since=attempts.stalled_since(),
         )
 
     def _execute(self, now: float, effect: Effect) -> None:
@@ -126,7 +127,7 @@ class IdleWatch:
             case Wait(awaited, until):
                 self._say(f"keeps its nodes until {_clock(until)}: {awaited}.")
             case Requeue(awaited, begin):
-                when = f"for the common start at {_clock(begin)}" if begin > now else "at once, since its queue is slow"
+                when = f"for the common start at {_clock(begin)}" if begin > now else "at once"
                 self._say(f"requeues {when}: {awaited}.")
                 if not is_running():
                     return
@@ -139,7 +140,7 @@ class IdleWatch:
             case Hold(awaited):
                 attempts.count_from_here()
                 self._say(
-                    f"has started too often without a step, so it is held: {awaited}. Ask the other labs, and then "
+                    f"has waited too long without a step, so it is held: {awaited}. Ask the other labs, and then "
                     f"run `scontrol release {self._name}`."
                 )
                 if is_running():

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import math
 import random
 
 import pytest
 
 from actors.interface.config import MeshSettings
-from orchestrator.run.slurm.common_start import BUSY_S, MAX_FRUITLESS_STARTS, Hold, IdleRule, Requeue, Wait
+from orchestrator.run.slurm.common_start import (
+    BUSY_S,
+    MAX_FRUITLESS_STARTS,
+    MAX_STALLED_PERIODS,
+    Hold,
+    IdleRule,
+    Requeue,
+    Wait,
+)
 
 LIMIT_S = 600
 HOUR_S = 3600
+WEEK_S = MAX_STALLED_PERIODS * HOUR_S
 TICK_S = 60
 MESH = MeshSettings(idle_limit_s=LIMIT_S)
 
@@ -24,12 +34,16 @@ def meeting(submitted, queues, limit_s=LIMIT_S):
     starts_at = [submitted[lab] + queues[lab] for lab in labs]
     attempts = [0 for _ in labs]
     idle_s = [0 for _ in labs]
+    stalled_since = [math.inf for _ in labs]
     rules = {}
-    for now in range(0, 100 * HOUR_S, TICK_S):
+    for now in range(0, 2 * WEEK_S, TICK_S):
         for lab in labs:
             if lab not in rules and now >= starts_at[lab]:
                 rules[lab] = IdleRule(
-                    MeshSettings(idle_limit_s=limit_s), queued_s=queues[lab], fruitless_starts=attempts[lab]
+                    MeshSettings(idle_limit_s=limit_s),
+                    queued_s=queues[lab],
+                    fruitless_starts=attempts[lab],
+                    stalled_since=stalled_since[lab],
                 )
                 attempts[lab] += 1
         if len(rules) == len(labs):
@@ -38,7 +52,7 @@ def meeting(submitted, queues, limit_s=LIMIT_S):
             idle_s[lab] += TICK_S
             match rule.handle(now, "the others"):
                 case [Requeue(begin=begin)]:
-                    del rules[lab]
+                    stalled_since[lab] = rules.pop(lab).stalled_since
                     starts_at[lab] = begin + queues[lab]
                 case [Hold()]:
                     return None, idle_s
@@ -58,7 +72,7 @@ def test_the_labs_meet_although_the_queue_of_one_always_keeps_it_for_long(slowes
         assert met_at <= (back_at // HOUR_S + 1) * HOUR_S + LIMIT_S
 
 
-@pytest.mark.parametrize("limit_s", [HOUR_S // 2, HOUR_S - 300, HOUR_S, HOUR_S + 300, 2 * HOUR_S, 3 * HOUR_S])
+@pytest.mark.parametrize("limit_s", [0, HOUR_S // 2, HOUR_S - 300, HOUR_S, HOUR_S + 300, 2 * HOUR_S, 3 * HOUR_S])
 def test_the_labs_meet_at_the_next_common_start_whatever_their_idle_limit_is(limit_s):
     rng = random.Random(limit_s)
     for _ in range(50):
@@ -77,7 +91,27 @@ def test_a_job_that_keeps_its_nodes_after_a_long_queue_does_not_leave_at_a_commo
 
 def test_a_lab_whose_partner_never_comes_idles_for_a_bounded_time():
     met_at, idle_s = meeting([0, 1000 * HOUR_S], [0, 0])
-    assert met_at is None and idle_s[0] == MAX_FRUITLESS_STARTS * (LIMIT_S + TICK_S)
+    assert met_at is None and idle_s[0] == MAX_STALLED_PERIODS * (LIMIT_S + TICK_S) + TICK_S
+
+
+def test_by_default_a_job_is_there_for_a_lab_that_returns_within_hours_and_then_idles_far_less():
+    for minutes in range(5, 360, 25):
+        assert meeting([0, 60 * minutes], [0, 0], limit_s=0)[0] <= 60 * minutes + TICK_S
+    met_at, idle_s = meeting([0, 60 * HOUR_S + 1200], [0, 0], limit_s=0)
+    assert met_at == 61 * HOUR_S and idle_s[0] < 18 * HOUR_S
+
+
+def test_neither_many_short_attempts_nor_one_long_queue_hold_a_job():
+    for starts, stalled_s in ((10 * MAX_FRUITLESS_STARTS, WEEK_S / 2), (2, 2 * WEEK_S)):
+        rule = IdleRule(MESH, fruitless_starts=starts, stalled_since=-stalled_s)
+        assert rule.handle(0, "north") + rule.handle(600, "north") == [Wait("north", 600), Requeue("north", HOUR_S)]
+
+
+def test_a_run_that_has_trained_again_after_a_pause_is_awaited_patiently_again():
+    rule = IdleRule(MeshSettings())
+    rule.handle(0, "north", has_stepped=True)
+    rule.handle(100, "", has_stepped=True)
+    assert rule.handle(10 * HOUR_S, "north", has_stepped=True) == [Wait("north", 10 * HOUR_S + 5400)]
 
 
 def test_a_wait_begins_anew_after_all_were_there_but_not_when_another_lab_is_awaited():
@@ -96,7 +130,9 @@ def test_a_late_job_that_has_trained_waits_no_longer_than_others():
 
 
 def test_a_job_whose_time_limit_always_ends_its_wait_is_held_too():
-    assert IdleRule(MESH, fruitless_starts=MAX_FRUITLESS_STARTS).handle(0, "north") == [Hold("north")]
+    rule = IdleRule(MESH, fruitless_starts=MAX_FRUITLESS_STARTS, stalled_since=0)
+    assert rule.handle(WEEK_S, "north") == [Hold("north")]
+    assert rule.stalled_since == math.inf  # its user's release gives it another week
 
 
 @pytest.mark.parametrize("limit_s", [0, LIMIT_S, 5 * HOUR_S])

@@ -27,7 +27,7 @@ from orchestrator.run.ending.own_process import WARNED, terminate_self
 from orchestrator.run.joining import slurm_seats
 from orchestrator.run.slurm import idle_watch, job, requeue, retries, time_limit
 from orchestrator.run.slurm.array_tasks import claim_tickets
-from orchestrator.run.slurm.common_start import MAX_FRUITLESS_STARTS
+from orchestrator.run.slurm.common_start import MAX_FRUITLESS_STARTS, MAX_STALLED_PERIODS
 from orchestrator.run.slurm.idle_watch import IdleState, IdleWatch
 from orchestrator.run.slurm.job import address_among_nodes
 from orchestrator.run.slurm.requeue import requeue_if_due
@@ -433,12 +433,27 @@ def test_other_jobs_are_not_requeued(slurm, fields, state):
 def test_a_job_is_held_after_many_starts_without_a_step_and_counts_anew_after_one(slurm, monkeypatch):
     def attempt(number, *first):
         monkeypatch.setenv("SLURM_RESTART_COUNT", str(number))
-        return watch_at(slurm, RUNNING, *first, (100, ABSENT), (700, ABSENT))[0][0]
+        start = number * MAX_STALLED_PERIODS * 3600
+        polls = [(start + now, state) for now, state in (*first, (100, ABSENT), (700, ABSENT))]
+        return watch_at(slurm, RUNNING, *polls)[0][0]
 
     last = MAX_FRUITLESS_STARTS - 1
     assert [attempt(last - 1), attempt(last), attempt(last + 1)] == ["requeue 7", "requeuehold 7", "requeue 7"]
     assert attempt(100, (0, IdleState(LIMITED, "", has_stepped=True))) == "requeue 7"
     assert [attempt(100 + last), attempt(101 + last)] == ["requeue 7", "requeuehold 7"]
+
+
+def test_a_job_remembers_over_its_attempts_since_when_the_run_has_stalled(slurm, monkeypatch):
+    absent = IdleState(MeshConfig(), ABSENT.awaited, has_stepped=False)
+
+    def attempt(number, hour, *first):
+        monkeypatch.setenv("SLURM_RESTART_COUNT", str(number))
+        polls = [*first, (0, absent), (600, absent), (5400, absent)]
+        return watch_at(slurm, RUNNING, *((3600 * hour + now, state) for now, state in polls))[0]
+
+    assert attempt(0, 0) == attempt(1, 2) == ["requeue 7"]
+    assert attempt(2, 7) == ["requeue 7", "update JobId=7 StartTime=now+3000"]
+    assert attempt(3, 8, (0, IdleState(MeshConfig(), "", has_stepped=True))) == attempt(4, 10) == ["requeue 7"]
 
 
 def test_an_idle_job_that_may_not_be_requeued_ends(slurm, monkeypatch):
