@@ -60,7 +60,7 @@ class MeshSettings:
     connection, or else `HTTPS_PROXY` or `ALL_PROXY`. `none`: no proxy."""
     idle_limit_s: Annotated[float, Interval(ge=0, le=1_000_000), Unit("s")] = 0.0
     """How long a lab's Slurm job waits at least for absent labs, before it is requeued. 0: the host's value, or
-    `max_idle_s` for six common starts, and then less."""
+    `max_idle_s` for twelve common starts, and then less."""
     common_start_s: Annotated[float, Interval(ge=1, le=1_000_000), Unit("s")] = 3600.0
     """The labs' jobs have common starts at its multiples in Unix time."""
     max_idle_s: Annotated[float, Interval(ge=0, le=1_000_000), Unit("s")] = 5400.0

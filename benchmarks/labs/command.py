@@ -11,6 +11,8 @@ PARTS = {
     "predicted": ("labs_gain_10g", "labs_gain_1g", "training_share_4h", "cut_over_plan"),
     "queues": (
         "labs_gain_queues",
+        "centres_gain_queues",
+        "h100_100g_gain_queues",
         "six_labs_gain_queues",
         "steps_lost_with_notice",
         "switch_minutes",

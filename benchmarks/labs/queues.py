@@ -13,7 +13,7 @@ import yaml
 
 from benchmarks.labs.predicted import CASES, LLAMA, outlook_of, planned
 from benchmarks.labs.replay import RESTART_S, Outcome, Replay
-from benchmarks.labs.schedulers import DrawnQueue, Scheduler, TracedQueue, read_trace
+from benchmarks.labs.schedulers import DrawnQueue, Scheduler, TracedQueue, read_trace, uneven_month
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
@@ -22,11 +22,19 @@ from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
 from orchestrator.planning.majority_cuts import MajorityCuts
 from orchestrator.planning.presences import JOB_HOURS
 from orchestrator.planning.queue_gain import hand_over_notice_s, planned_cuts
+from orchestrator.planning.run_plan import RunPlan
 
 TIME_SHARE = 0.7
 KILLED_SHARE = 0.1
 DAYS = 720
-"""About a thousand jobs of each lab. The gain then scatters by about 0.03."""
+"""About a thousand jobs of each lab. The gain then scatters by about 0.04."""
+MONTHS = 24
+"""The drawn months with uneven stays. The rules were tuned on others, whose seeds begin at 100."""
+CENTRES = {
+    "centres": (["centres_32b.yaml"], "centres_10g.participants.yml"),
+    "h100_100g": ([], "h100_100g.participants.yml"),
+}
+"""What each of these cases adds to the shipped config, and its participants file."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +60,18 @@ class Club:
             f"checkpoint.interval={shipped.checkpoint.interval}",
         ]
         settings += ["layout.majority_cuts=true", "layout.max_model_share=0.52", "serve.after_training=false"]
-        plan = planned(LLAMA, participants, settings)
+        return Club.of_plan(planned(LLAMA, participants, settings))
+
+    @staticmethod
+    def of_centres(name: str) -> Club:
+        """Plan one of `CENTRES`."""
+        configs, participants = CENTRES[name]
+        paths = [RUN_CONFIGS / "labs.yaml", *(CASES / config for config in configs)]
+        return Club.of_plan(planned([str(path) for path in paths], CASES / participants))
+
+    @staticmethod
+    def of_plan(plan: RunPlan) -> Club:
+        """Take the cuts of a plan with several labs."""
         outlook = outlook_of(plan)
         assert outlook.alone and outlook.queues and outlook.queues.switching
         alone_s = outlook.alone.days * DAY_S / (plan.tokens / plan.best.tokens)
@@ -64,13 +83,18 @@ class Club:
         """The gain of the first cut, if all labs have their cards at the same hours."""
         return self.alone_s / self.cuts.cuts[0].cost_s
 
+    def with_max_idle(self, seconds: float) -> Club:
+        """Return these labs at centres with another limit on idling."""
+        return replace(self, config=replace(self.config, mesh=replace(self.config.mesh, max_idle_s=seconds)))
+
     def replayed(self, queues: Mapping[str, Scheduler], seconds: float, best_share: float) -> tuple[float, Outcome]:
         """Return the gain over a lab that has its cards for `best_share` of the time, and loses none of it."""
         outcome = Replay(self.config, self.cuts, queues, self.notice_s).play(seconds)
         gain = outcome.learned * self.alone_s / (seconds * best_share)
         sys.stderr.write(
-            f"Gain {gain:.2f}, with {len(outcome.switches_s):,} switches, {outcome.requeues:,} idle requeues and "
-            f"{outcome.lost_steps:,} lost steps in {seconds / DAY_S:,.0f} days.\n"
+            f"Gain {gain:.2f}, with {len(outcome.switches_s):,} switches, {outcome.requeues:,} idle requeues, "
+            f"{outcome.holds:,} holds and {outcome.lost_steps:,} lost steps in {seconds / DAY_S:,.0f} days. "
+            f"Too few labs had GPUs for {100 * outcome.stalled_s / seconds:.0f} % of the time.\n"
         )
         return gain, outcome
 
@@ -78,6 +102,17 @@ class Club:
         """Return the same for independent queues."""
         queues = {lab: DrawnQueue(lab, TIME_SHARE, 3600 * JOB_HOURS, killed_share) for lab in self.cuts.shares}
         return self.replayed(queues, days * DAY_S, TIME_SHARE)
+
+    def with_returning_nodes(self) -> tuple[float, Outcome]:
+        """Return the same if an idle requeue costs no new wait, since the job gets the rest of its 12 hours back."""
+        queues = {}
+        for lab in self.cuts.shares:
+            drawn = DrawnQueue(lab, TIME_SHARE, 3600 * JOB_HOURS)
+            jobs = [drawn.submit(0.0)]
+            while jobs[-1].end < DAYS * DAY_S:
+                jobs.append(drawn.submit(jobs[-1].end))
+            queues[lab] = TracedQueue([(job.start, job.end) for job in jobs], self.notice_s)
+        return self.replayed(queues, DAYS * DAY_S, TIME_SHARE)
 
     def with_trace(self, trace: Mapping[str, Sequence[tuple[float, float]]]) -> tuple[float, Outcome]:
         """Return the same for the first labs of a trace. The lab alone is the one that has its cards longest."""
@@ -142,8 +177,10 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     figures["labs_gain_queues_planned"] = four.planned_gain
     figures["queues_plan_error"] = abs(four.planned_gain / gain - 1)
     figures["labs_gain_reserved"] = four.reserved_gain
-    patient = replace(four, config=replace(four.config, mesh=replace(four.config.mesh, max_idle_s=0.0)))
-    figures["labs_gain_queues_no_max_idle"], _ = patient.with_drawn_queues()
+    figures["labs_gain_queues_no_max_idle"], _ = four.with_max_idle(0.0).with_drawn_queues()
+    figures["labs_gain_queues_idle_4h"], _ = four.with_max_idle(4 * 3600.0).with_drawn_queues()
+    figures["labs_gain_queues_nodes_return"], _ = four.with_returning_nodes()
+    figures["labs_gain_uneven_months"] = fmean(four.with_trace(uneven_month(seed))[0] for seed in range(MONTHS))
     one_cut = replace(four, cuts=replace(four.cuts, cuts=four.cuts.cuts[:1]))
     figures["labs_gain_queues_one_cut"], _ = one_cut.with_drawn_queues()
     figures["labs_gain_queues_killed"], _ = four.with_drawn_queues(killed_share=KILLED_SHARE)
@@ -151,9 +188,13 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     at_once = tuple(replace(cut, save_s=0.0, fetch_s=0.0, start_s=0.0) for cut in four.cuts.cuts)
     free = replace(four, cuts=replace(four.cuts, cuts=at_once), notice_s=notice_for(0.0))
     figures["labs_gain_queues_free_switch"], _ = free.with_drawn_queues()
-    others = {"six_labs_gain_queues": (6, "rtx-4090"), "three_labs_gain_queues": (3, "rtx-4090")}
-    for name, (labs, gpu) in (others | {"labs_gain_queues_h100": (4, "h100")}).items():
-        club = Club.of(folder, labs, gpu)
+    others = {f"{name}_gain_queues": Club.of_centres(name) for name in CENTRES}
+    for name, club in others.items():
+        figures[f"{name}_no_max_idle"], _ = club.with_max_idle(0.0).with_drawn_queues()
+    others["six_labs_gain_queues"] = Club.of(folder, 6)
+    others["three_labs_gain_queues"] = Club.of(folder, 3)
+    others["labs_gain_queues_h100"] = Club.of(folder, 4, "h100")
+    for name, club in others.items():
         figures[name], outcome = club.with_drawn_queues()
         figures[f"{name}_planned"] = club.planned_gain
         figures[name.replace("queues", "reserved")] = club.reserved_gain

@@ -96,7 +96,7 @@ class Outcome:
 
 
 class Replay:
-    """One club.
+    """One club. A lab's nodes are one job, and the cuts' times have them save and load side by side.
 
     Args:
         config: has the intervals of saving, the idle limit and the wait for a lost lab.
@@ -132,6 +132,7 @@ class Replay:
                 if lab.idle is not None and self._now >= lab.silent_until:
                     self._ask_rules(lab)
             self._sleep(seconds)
+        self._advance_run()  # the steps of the last sleep
         return self.outcome
 
     def _sleep(self, end: float) -> None:
@@ -148,9 +149,13 @@ class Replay:
         if run.phase is _Phase.RESTING:
             due += [since + self._config.layout.lost_lab_wait_s for _, since in run.lacks_since.values()]
         self._now = min(at for at in due if at > now)
-        if not any(all(self._labs[name].idle for name in cut.labs) for cut in self._cuts):
+        for lab in self._labs.values():
+            if lab.heard_at == now:  # it has gone on calling meanwhile
+                lab.heard_at = max(now, self._now - rule.BEAT_S)
+        allocated = {name for name, lab in self._labs.items() if lab.idle is not None}
+        if not any(cut.labs <= allocated for cut in self._cuts):
             self.outcome.stalled_s += self._now - now
-        self.outcome.allocated_s += (self._now - now) * sum(lab.idle is not None for lab in self._labs.values())
+        self.outcome.allocated_s += (self._now - now) * len(allocated)
         self.outcome.training_s += (self._now - now) * (run.phase is _Phase.TRAINING) * len(self._members())
 
     def _members(self) -> list[_Lab]:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import itertools
 from dataclasses import replace
+from statistics import median
 
 import pytest
 
 from benchmarks.labs.queues import Club, lab_lines
-from benchmarks.labs.replay import Replay
-from benchmarks.labs.schedulers import DrawnQueue, TracedQueue, read_trace
+from benchmarks.labs.replay import REQUEUE_S, Replay
+from benchmarks.labs.schedulers import DrawnQueue, TracedQueue, read_trace, uneven_month
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.majority_cuts import MajorityCut, MajorityCuts
@@ -23,13 +24,13 @@ THREES = [replace(ALL, labs=ALL.labs - {lab}, step_s=80.0) for lab in "abcd"]
 CUTS = MajorityCuts((ALL, *THREES), {}, {}, 3, (), None)
 
 
-def played(hours, **periods):
+def played(hours, config=CONFIG, **periods):
     """Replay labs that are there all the time, unless they have periods, in hours."""
     queues = {}
     for lab in "abcd":
         own = periods.get(lab, [(0, 1000)])
         queues[lab] = TracedQueue([(HOUR_S * start, HOUR_S * end) for start, end in own], NOTICE_S)
-    return Replay(CONFIG, CUTS, queues, NOTICE_S).play(hours * HOUR_S)
+    return Replay(config, CUTS, queues, NOTICE_S).play(hours * HOUR_S)
 
 
 def test_three_labs_go_on_while_one_is_away_and_take_it_in_again():
@@ -42,6 +43,28 @@ def test_two_labs_wait_and_give_their_cards_back():
     outcome = played(12, a=[(0, 4)], b=[(0, 4)])
     assert outcome.learned == pytest.approx((4 * HOUR_S - 115 - NOTICE_S) / 60, abs=2)
     assert outcome.requeues >= 14 and outcome.allocated_s < (4 * 4 + 2 * 2) * HOUR_S
+
+
+def test_by_default_waiting_labs_are_away_only_while_slurm_requeues_them():
+    patient = replace(CONFIG, mesh=replace(CONFIG.mesh, idle_limit_s=0.0))
+    away = {"a": [(0, 4), (8.25, 1000)], "b": [(0, 4), (8.25, 1000)]}
+    outcome = played(12, patient, **away)
+    assert outcome.requeues == 4
+    assert outcome.allocated_s == pytest.approx((4 * 12 - 2 * 4.25) * HOUR_S - 4 * REQUEUE_S, abs=2 * NOTICE_S - 300)
+    assert outcome.learned > played(12, **away).learned + 40  # those wait for the next full hour
+
+
+def test_a_weekend_without_the_others_holds_no_job():
+    outcome = played(72, a=[(0, 4), (64, 1000)], b=[(0, 4), (64, 1000)])
+    assert outcome.holds == 0 and outcome.learned > 11 * 60
+
+
+def test_three_labs_of_a_drawn_month_have_short_stays_and_gaps_and_also_stay_for_days():
+    uneven = [own for seed in range(8) for own in list(uneven_month(seed).values())[:3]]
+    stays = [end - start for own in uneven for start, end in own]
+    gaps = [after[0] - before[1] for own in uneven for before, after in itertools.pairwise(own)]
+    assert 0.4 < sum(stay < 1800 for stay in stays) / len(stays) < 0.6 and max(stays) > 72 * HOUR_S
+    assert 0 < min(gaps) < median(gaps) < 900
 
 
 def drawn(days, killed_share=0.0, cuts=CUTS):

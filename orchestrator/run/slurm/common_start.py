@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from actors.interface.config import MeshSettings
 
-PATIENT_PERIODS = 6
+PATIENT_PERIODS = 12
 """For this many periods of the common starts, a stalled run is expected to go on at any moment."""
 _THRIFTY_SHARE = 1 / 6
 """After that, a job without `mesh.idle_limit_s` waits for this share of each period."""

@@ -95,10 +95,10 @@ def test_a_lab_whose_partner_never_comes_idles_for_a_bounded_time():
 
 
 def test_by_default_a_job_is_there_for_a_lab_that_returns_within_hours_and_then_idles_far_less():
-    for minutes in range(5, 360, 25):
+    for minutes in range(5, 720, 55):
         assert meeting([0, 60 * minutes], [0, 0], limit_s=0)[0] <= 60 * minutes + TICK_S
     met_at, idle_s = meeting([0, 60 * HOUR_S + 1200], [0, 0], limit_s=0)
-    assert met_at == 61 * HOUR_S and idle_s[0] < 18 * HOUR_S
+    assert met_at == 61 * HOUR_S and idle_s[0] < 24 * HOUR_S
 
 
 def test_neither_many_short_attempts_nor_one_long_queue_hold_a_job():
@@ -111,7 +111,7 @@ def test_a_run_that_has_trained_again_after_a_pause_is_awaited_patiently_again()
     rule = IdleRule(MeshSettings())
     rule.handle(0, "north", has_stepped=True)
     rule.handle(100, "", has_stepped=True)
-    assert rule.handle(10 * HOUR_S, "north", has_stepped=True) == [Wait("north", 10 * HOUR_S + 5400)]
+    assert rule.handle(20 * HOUR_S, "north", has_stepped=True) == [Wait("north", 20 * HOUR_S + 5400)]
 
 
 def test_a_wait_begins_anew_after_all_were_there_but_not_when_another_lab_is_awaited():

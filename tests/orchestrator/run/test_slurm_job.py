@@ -452,8 +452,8 @@ def test_a_job_remembers_over_its_attempts_since_when_the_run_has_stalled(slurm,
         return watch_at(slurm, RUNNING, *((3600 * hour + now, state) for now, state in polls))[0]
 
     assert attempt(0, 0) == attempt(1, 2) == ["requeue 7"]
-    assert attempt(2, 7) == ["requeue 7", "update JobId=7 StartTime=now+3000"]
-    assert attempt(3, 8, (0, IdleState(MeshConfig(), "", has_stepped=True))) == attempt(4, 10) == ["requeue 7"]
+    assert attempt(2, 13) == ["requeue 7", "update JobId=7 StartTime=now+3000"]
+    assert attempt(3, 14, (0, IdleState(MeshConfig(), "", has_stepped=True))) == attempt(4, 16) == ["requeue 7"]
 
 
 def test_an_idle_job_that_may_not_be_requeued_ends(slurm, monkeypatch):
