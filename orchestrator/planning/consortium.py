@@ -16,8 +16,10 @@ from orchestrator.planning.figures import DAY_S
 from orchestrator.planning.lab_alone import LabAlone, best_alone
 from orchestrator.planning.lab_jobs import LabJobs, lab_jobs
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout
-from orchestrator.planning.layouts.search import unsplit_layout
+from orchestrator.planning.layouts.search import find_layouts, unsplit_layout
 from orchestrator.planning.layouts.site_placement import sites_of
+from orchestrator.planning.layouts.stage_costs import StageCosts
+from orchestrator.planning.limits import Bound, bound_of
 from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import (
     PlannedParticipant,
@@ -31,10 +33,16 @@ from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import averagings
 from orchestrator.planning.worth.reached_loss import step_tokens
+from sharding.plan.partition import whole_stage
+from sharding.plan.presets import parameter_count
 
 LOOPBACK = HomeConnection(delay_s=1e-4)
 SLOWER_LINES = tuple(2 ** (-halvings / 2) for halvings in range(1, 17))
 """The shares of today's lines at which whole replicas are compared with stages."""
+WORTH_DEEPER = 1.25
+"""A deeper model is proposed if the GPUs do this many times the work with it."""
+MOST_DEEPER = 4.0
+"""It has at most this many times the layers."""
 
 
 @dataclass(frozen=True)
@@ -71,11 +79,22 @@ class WholeReplicas:
 
 
 @dataclass(frozen=True)
+class DeeperModel:
+    """A model of the same width with more layers. It has the same traffic, and more work for the GPUs."""
+
+    layers: int
+    parameters: int
+    tokens_per_s: float
+    work: float
+    """The FLOP/s that the labs reach with it, over those with the plan's model."""
+
+
+@dataclass(frozen=True)
 class LabsOutlook:
     """The first lines of a plan for several labs."""
 
     labs: int
-    """The number of labs that the best layout uses. With cuts, it and the days are those of `Switching.first_cut`."""
+    """The number of labs that the best layout uses. With cuts, it and the days are those of the first cut."""
     days: float
     alone: LabAlone | None = None
     """The soonest that one lab reaches the same loss. None if the model fits no lab."""
@@ -90,6 +109,10 @@ class LabsOutlook:
     jobs: LabJobs | None = None
     switching: Switching | None = None
     """As in `queues`, but also if the model fits no lab."""
+    bound: Bound | None = None
+    """That of the best layout, or of the first cut."""
+    deeper: DeeperModel | None = None
+    """None unless the traffic leaves the GPUs idle, and a deeper model that fits would use them much better."""
 
 
 def is_consortium(config: RunConfig, machines: Sequence[PlannedParticipant]) -> bool:
@@ -98,8 +121,11 @@ def is_consortium(config: RunConfig, machines: Sequence[PlannedParticipant]) -> 
     return are_labs and len(sites_of(machines)) > 1 and not config.layout.reserved_stages
 
 
-def labs_outlook(plan: RunPlan, notify: Notify = silent) -> LabsOutlook | None:
-    """Return the answer to several labs; None for any other plan. It searches further layouts for seconds."""
+def labs_outlook(plan: RunPlan, notify: Notify = silent, *, with_alternatives: bool = True) -> LabsOutlook | None:
+    """Return the answer to several labs; None for any other plan. It searches further layouts for seconds.
+
+    Without `with_alternatives`, it plans neither whole replicas nor a deeper model.
+    """
     if not is_consortium(plan.config, plan.participants):
         return None
     members = set(plan.best.members)
@@ -108,23 +134,30 @@ def labs_outlook(plan: RunPlan, notify: Notify = silent) -> LabsOutlook | None:
     shares = time_shares(plan.participants)
     aligned = min(shares[number] for number in members)
     speed = 1.0
+    bound: Bound | None = bound_of(plan.best, plan.participants)
     with_cuts = None
     if has_cuts(plan):
         notify("Planning a cut for each majority")
         with_cuts = switching(plan)
         overlap = with_cuts.speed
         aligned = with_cuts.aligned_speed
-        if first := with_cuts.first_cut:
-            labs = first.labs
+        jobs = lab_jobs(plan, with_cuts.notice_s, with_cuts.start_s)
+        if with_cuts.cuts:
+            first = with_cuts.cuts[0]
+            labs = len(first.labs)
             speed = first.speed
+            bound = first.bound
             days = plan.tokens / plan.best.tokens * first.step_s / DAY_S
     else:
         overlap = _speed_with_queues(plan.participants, plan.best.layout.groups, shares, plan.config.mesh)
-    notify("Planning whole replicas")
-    jobs = lab_jobs(plan, with_cuts.notice_s if with_cuts else 0)
-    outlook = LabsOutlook(
-        labs, days, whole_replicas=_whole_replicas(plan, speed * overlap), jobs=jobs, switching=with_cuts
-    )
+        jobs = lab_jobs(plan)
+    outlook = LabsOutlook(labs, days, jobs=jobs, switching=with_cuts, bound=bound)
+    if with_alternatives:
+        notify("Planning whole replicas")
+        outlook = replace(outlook, whole_replicas=_whole_replicas(plan, speed, overlap))
+        # Where more labs would only wait for their traffic, the best layout leaves them out.
+        if (bound and bound.resource.carries_traffic) or labs < len(sites_of(plan.participants)):
+            outlook = replace(outlook, deeper=_deeper_model(plan, max(1.0, speed)))
     notify("Planning one lab alone")
     found = [(alone, site) for site in _strongest_sites(plan) if (alone := _site_alone(plan, site, keeps_run=False))]
     if not found:
@@ -150,6 +183,29 @@ def labs_outlook(plan: RunPlan, notify: Notify = silent) -> LabsOutlook | None:
         gain_same_run=same_run.days / days_to_loss if same_run else None,
         queues=queues,
     )
+
+
+def _deeper_model(plan: RunPlan, speed: float) -> DeeperModel | None:
+    """Return a model that keeps the GPUs busy, or the deepest of a few that fits. `speed`: see `UsedCut`."""
+    model = plan.costs.model
+    if model.is_pretrained or not plan.costs.is_counted:
+        return None
+    best = plan.best
+    computed_s = best.forecast.pipeline.computed_s
+    computed = sum(seconds * plan.participants[n].flops for seconds, n in zip(computed_s, best.members, strict=True))
+    busy_share = speed * computed / best.forecast.seconds / sum(machine.flops for machine in plan.participants)
+    flops = speed * best.tokens_per_s * plan.costs.without_memory(whole_stage(model)).flops
+    growth = min(MOST_DEEPER, 1 / busy_share)
+    while growth >= WORTH_DEEPER:
+        deeper = replace(model, num_layers=round(growth * model.num_layers))
+        config = replace(plan.chosen, model=deeper)
+        if layouts := find_layouts(config, plan.participants, only_best=True):
+            tokens_per_s = layouts[0].tokens_per_s
+            work = tokens_per_s * StageCosts(config).without_memory(whole_stage(deeper)).flops / flops
+            found = DeeperModel(deeper.num_layers, parameter_count(deeper), tokens_per_s, work)
+            return found if work >= WORTH_DEEPER else None
+        growth = math.sqrt(growth)
+    return None
 
 
 def _strongest_sites(plan: RunPlan) -> list[tuple[int, ...]]:
@@ -221,8 +277,11 @@ def _speed_with_queues(
     return sum(chance * pace(present) for present, chance in presences.shares.items())
 
 
-def _whole_replicas(plan: RunPlan, overlap: float) -> WholeReplicas | None:
-    """Return the best way to average between the machines that can hold the whole model. See `Queues.overlap`."""
+def _whole_replicas(plan: RunPlan, stages_speed: float, overlap: float) -> WholeReplicas | None:
+    """Return the best way to average between the machines that can hold the whole model.
+
+    `stages_speed` is that of `UsedCut`, or 1 without cuts, and `overlap` that of `Queues`.
+    """
     chosen = plan.chosen
     whole = replace(chosen, layout=replace(chosen.layout, max_model_share=1.0))
     free = [replace(one, box=one.box and Box(one.box.cards, one.box.bus)) for one in plan.participants]
@@ -235,7 +294,7 @@ def _whole_replicas(plan: RunPlan, overlap: float) -> WholeReplicas | None:
     if not choices:
         return None
     config, best = min(choices, key=lambda choice: choice[1].cost_s())
-    speed = plan.best.cost_s() / best.cost_s()
+    speed = plan.best.cost_s() / stages_speed / best.cost_s()
     shares = time_shares(plan.participants)
     own_shares = [share for share, machine in zip(shares, free, strict=True) if holds[machine.hardware]]
     return WholeReplicas(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from dataclasses import dataclass
 
 from orchestrator.planning.layouts.placement import stages_of
@@ -37,20 +36,18 @@ def notice_for(save_s: float) -> int:
     return 30 * math.ceil((_NOTICE_MARGIN * save_s + _LEAVING_S) / 30)
 
 
-def lab_jobs(plan: RunPlan, hand_over_notice_s: int = 0) -> LabJobs:
-    """Return the figures of the best layout. Labs that change their cut need the longer notice of a hand-over."""
+def lab_jobs(plan: RunPlan, hand_over_notice_s: int = 0, cuts_start_s: float = 0.0) -> LabJobs:
+    """Return the figures of the best layout, whose nodes save and load side by side.
+
+    Labs that change their cut need the longer notice of a hand-over, and start more slowly with larger stages.
+    """
     best = plan.best
     stages = stages_of(best.layout.layers)
-    machines = [plan.participants[number] for number in best.members]
-    boxes_of = Counter(machine.site or machine.name for machine in machines)  # they share a file system
     times = []
-    for place, (machine, replica) in enumerate(zip(machines, best.step.replicas, strict=True)):
+    for place, replica in enumerate(best.step.replicas):
         use = best.boxes[place] if best.boxes else None
-        disk_share = 1 / boxes_of[machine.site or machine.name]
-        times.append(
-            StateTimes.of(plan.costs.sections, stages[replica.stage], use.degrees.cards if use else 1, disk_share)
-        )
-    start_s = max(stage.start_s for stage in times)
+        times.append(StateTimes.of(plan.costs.sections, stages[replica.stage], use.degrees.cards if use else 1))
+    start_s = max(cuts_start_s, *(stage.start_s for stage in times))
     slowest = max(times, key=lambda stage: stage.snapshot_s)
     notice_s = max(notice_for(slowest.snapshot_s), hand_over_notice_s)
     step_s = best.forecast.seconds

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
 from orchestrator.planning.layouts.forecasts import PlannedLayout
+from orchestrator.planning.layouts.link_rates import HOST_BYTES_PER_S
+from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.planned_step import PlannedStep
 
 
@@ -39,6 +43,77 @@ class SpeedLimit:
     """The number of the participant that limits the run."""
     uplink: bool = False
     """If the limit is a link, whether it is the uplink."""
+
+
+class Resource(StrEnum):
+    """What a layout would need more of to be faster. The values fit into a table."""
+
+    GPUS = "compute"
+    BUS = "bus"
+    """Between the GPUs of a node."""
+    BANDWIDTH = "bandwidth"
+    NETWORK = "lab's network"
+    """Between a node and its site's link, or its site's other nodes."""
+    PROCESSOR = "processor"
+    """The cores that encrypt and copy a node's traffic."""
+    RELAY = "relay"
+    WINDOWS = "TCP windows"
+    LATENCY = "latency"
+    FILLING = "filling"
+    AVERAGING = "averaging"
+
+    @property
+    def carries_traffic(self) -> bool:
+        """Whether it bounds the bytes between stages, so that more work for each byte would make up for it."""
+        return self in (Resource.BANDWIDTH, Resource.NETWORK, Resource.PROCESSOR, Resource.RELAY, Resource.WINDOWS)
+
+
+@dataclass(frozen=True)
+class Bound:
+    """The cause of a `SpeedLimit`."""
+
+    resource: Resource
+    share: float
+    """The part of a step for which it is busy."""
+    machine: str
+    """The name of the participant that has it; empty if it belongs to none."""
+    computing_share: float
+    """The part of a step for which the busiest GPUs compute. More of the resource gains no more than the rest."""
+
+
+def bound_of(planned: PlannedLayout, participants: Sequence[PlannedParticipant]) -> Bound:
+    """Return what really bounds a layout. A connection that is busy may carry far less than its bandwidth."""
+    limit = speed_limit(planned)
+    match limit.kind:
+        case LimitKind.COMPUTE:
+            use = planned.boxes[planned.members.index(limit.participant)] if planned.boxes else None
+            resource = Resource.BUS if use and use.bus_s > use.microbatch_s / 2 else Resource.GPUS
+        case LimitKind.LINK:
+            resource = _link_resource(planned, participants, limit)
+        case LimitKind.LAB_LINK:
+            resource = Resource.BANDWIDTH
+        case LimitKind.LATENCY | LimitKind.FILLING | LimitKind.AVERAGING:
+            resource = Resource(limit.kind.value)
+    name = "" if limit.participant is None else participants[limit.participant].name
+    return Bound(resource, limit.share, name, max(planned.forecast.pipeline.computed_s) / planned.forecast.seconds)
+
+
+def _link_resource(planned: PlannedLayout, participants: Sequence[PlannedParticipant], limit: SpeedLimit) -> Resource:
+    assert limit.participant is not None
+    machine = participants[limit.participant]
+    site = machine.site
+    reached = planned.step.replicas[planned.members.index(limit.participant)].connection
+    rate, line = (reached.up, machine.connection.up) if limit.uplink else (reached.down, machine.connection.down)
+    if math.isclose(rate, HOST_BYTES_PER_S):
+        return Resource.PROCESSOR
+    if rate >= 0.99 * line:
+        return Resource.BANDWIDTH
+    if site and math.isclose(rate, site.network.up):
+        return Resource.NETWORK
+    if any(other.site and other.site.is_relayed for other in participants):
+        return Resource.RELAY
+    shares_line = site is not None and sum(other.site == site for other in participants) > 1
+    return Resource.BANDWIDTH if machine.lab or shares_line else Resource.WINDOWS
 
 
 def speed_limit(planned: PlannedLayout) -> SpeedLimit:

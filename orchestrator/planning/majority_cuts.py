@@ -7,6 +7,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import repeat
 from statistics import fmean
 from types import MappingProxyType
 
@@ -15,7 +16,7 @@ import numpy as np
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.forecasts import RunLayout
 from orchestrator.planning.layouts.placement import stages_of
-from orchestrator.planning.limits import LimitKind, speed_limit
+from orchestrator.planning.limits import Bound, bound_of
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.machines.participant import time_shares
 from orchestrator.planning.majorities.holdings import HoldingSearch, majority_of, members
@@ -48,6 +49,8 @@ class Seat:
     cards: int
     """The number of the box's cards, or of its ranks on a processor, that the stage gets: all, or half."""
     degrees: Degrees
+    main_bytes: float = 0.0
+    """The main memory that the stage needs beside its GPUs; 0 on a processor."""
 
 
 @dataclass(frozen=True)
@@ -70,8 +73,8 @@ class MajorityCut:
     """The time in which its labs start, and load their stages from their own disks."""
     fetch_s: float = 0.0
     """The further time if they begin with the checkpoint of a similar cut."""
-    waits_for_lines: bool = False
-    """Whether a line limits its speed, and not the cards."""
+    bound: Bound | None = None
+    """What limits its speed."""
 
     @property
     def cost_s(self) -> float:
@@ -288,16 +291,17 @@ class _Planner:
         planned = forecasts.forecast(layout)
         seats = []
         taken = Counter[str]()
-        for (seat, _), use in zip(stages, planned.boxes or [None] * len(stages), strict=True):
+        for (seat, _), stage, use in zip(stages, stages_of(layers), planned.boxes or repeat(None), strict=False):
             box = self._seats.boxes[seat]
             degrees = use.degrees if use else self._processor_degrees(box)
             if degrees is None:
                 return None
-            seats.append(Seat(box.lab, box.machine.name, taken[box.machine.name], box.ranks.cards, degrees))
+            main_bytes = forecasts.main_bytes(stage, box.machine, layout) if box.machine.on_gpu else 0.0
+            seats.append(Seat(box.lab, box.machine.name, taken[box.machine.name], box.ranks.cards, degrees, main_bytes))
             taken[box.machine.name] += 1
         step_s = planned.forecast.seconds + planned.saving_s
-        waits_for_lines = speed_limit(planned).kind is LimitKind.LINK
-        return MajorityCut(labs, layers, tuple(seats), step_s, planned.token_factor, waits_for_lines=waits_for_lines)
+        bound = bound_of(planned, [box.machine for box in self._seats.boxes])
+        return MajorityCut(labs, layers, tuple(seats), step_s, planned.token_factor, bound=bound)
 
     def _processor_degrees(self, box: LabBox) -> Degrees | None:
         """Return the simplest degrees that use most of a box's ranks."""

@@ -63,6 +63,8 @@ def make_plan(
     is_club = listed is not None and is_consortium(config, listed)
     if is_club and given is not None and "serve.after_training" not in {*kept, *given}:  # as a founding by files does
         config = replace(config, serve=replace(config.serve, after_training=False))
+    if is_club and config.layout.majority_cuts and given is not None and "layout.replicas" not in {*kept, *given}:
+        config = replace(config, layout=replace(config.layout, replicas=1))  # the default of `tessera host`
     if listed and is_club and config.layout.majority_cuts and can_switch(config, listed):
         kept |= {"averaging.interval", "averaging.bits"}  # a founding with cuts refuses local steps
     plan = plan_run(

@@ -10,24 +10,29 @@ from itertools import pairwise
 from actors.interface.config import MeshSettings
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.lab_jobs import notice_for
+from orchestrator.planning.limits import Bound
 from orchestrator.planning.machines.box import Box
 from orchestrator.planning.machines.participant import PlannedParticipant, time_shares
 from orchestrator.planning.majorities.switch_times import AGREEING_S
 from orchestrator.planning.majority_cuts import MajorityCut, MajorityCuts, majority_cuts, share_lines, unmet_need
 from orchestrator.planning.offers import DeclaredOffer, with_planned_microbatches
 from orchestrator.planning.presences import Presences, drawn_presences
-from orchestrator.planning.run_plan import TOLERANCE, RunPlan
+from orchestrator.planning.run_plan import RunPlan
 
 
 @dataclass(frozen=True)
-class FirstCut:
-    """The cut that trains while all labs have their cards."""
+class UsedCut:
+    """One of the labs' cuts."""
 
-    labs: int
+    labs: tuple[str, ...]
+    stages: int
     step_s: float
     token_factor: float
     speed: float
     """How many times as soon it reaches a loss as the plan's best layout."""
+    time_share: float
+    """The share of the time in which it is the fastest cut whose labs have their cards."""
+    bound: Bound | None
 
 
 @dataclass(frozen=True)
@@ -35,23 +40,27 @@ class Switching:
     """The labs with `layout.majority_cuts`."""
 
     speed: float
-    """Their mean speed with independent queues, over that of `first_cut` or else of the plan's best layout."""
+    """Their mean speed with independent queues, over that of the first cut."""
     aligned_speed: float
     """The same if they reserve the same hours, as far as their shares of time allow."""
-    training_share: float
-    """The share of the time in which the labs of some cut have their cards."""
-    line_share: float
-    """The share of the time in which they train at the speed of a line, and not of their cards."""
-    cuts: int
+    cuts: tuple[UsedCut, ...]
+    """The first one trains while all labs have their cards."""
     switch_s: float
+    start_s: float
+    """The longest time in which the labs of a cut start, and load their stages."""
     notice_s: int
     """The notice with which a lab that has to go can hand the training over."""
+    main_bytes: dict[str, float]
+    """The most main memory that a node of each lab needs in any cut. Labs without GPUs are left out."""
     shares: tuple[str, ...]
     """Sentences on what each lab may hold, and on the majorities that cannot train."""
-    first_cut: FirstCut | None
-    """None if it is about as fast as the plan's best layout, or if there is no cut."""
     needed_limit: float | None
     """See `MajorityCuts`."""
+
+    @property
+    def training_share(self) -> float:
+        """The share of the time in which the labs of some cut have their cards."""
+        return sum(cut.time_share for cut in self.cuts)
 
 
 def _labs(machines: Sequence[PlannedParticipant]) -> list[str]:
@@ -99,25 +108,40 @@ def switching(plan: RunPlan) -> Switching:
     best = plan.best
     best_s = (best.forecast.seconds + best.saving_s) * best.token_factor
     together_s = cuts.cuts[0].cost_s if cuts.cuts else best_s
-    first_cut = None
-    # Its labs keep room for the other cuts, which may slow it. Two stages on a box may make it faster.
-    if abs(best_s / together_s - 1) > TOLERANCE:
-        first = cuts.cuts[0]
-        first_cut = FirstCut(len(first.labs), first.step_s, first.token_factor, best_s / together_s)
     presences = presences_with_cuts(cuts, shares, plan.config.mesh, notice_s)
-    in_use = [(cut, chance) for labs, chance in presences.shares.items() if (cut := cuts.cut_for(labs))]
+    in_use = [(cuts.cut_for(labs), chance) for labs, chance in presences.shares.items()]
+    used = [
+        UsedCut(
+            labs=tuple(lab for lab in shares if lab in cut.labs),
+            stages=len(cut.seats),
+            step_s=cut.step_s,
+            token_factor=cut.token_factor,
+            speed=best_s / cut.cost_s,
+            time_share=sum(chance for chosen, chance in in_use if chosen is cut),
+            bound=cut.bound,
+        )
+        for cut in cuts.cuts
+    ]
     return Switching(
-        speed=(together_s if first_cut else best_s) * steps_per_s(cuts, presences),
+        speed=together_s * steps_per_s(cuts, presences),
         aligned_speed=together_s * aligned_steps_per_s(cuts, shares),
-        training_share=sum(chance for _, chance in in_use),
-        line_share=sum(chance for cut, chance in in_use if cut.waits_for_lines),
-        cuts=len(cuts.cuts),
+        cuts=tuple(used),
         switch_s=cuts.switch_s,
+        start_s=max((cut.start_s for cut in cuts.cuts), default=0.0),
         notice_s=notice_s,
+        main_bytes=_main_bytes(cuts),
         shares=tuple(share_lines(cuts)),
-        first_cut=first_cut,
         needed_limit=cuts.needed_limit,
     )
+
+
+def _main_bytes(cuts: MajorityCuts) -> dict[str, float]:
+    most = dict.fromkeys(cuts.shares, 0.0)
+    for cut in cuts.cuts:
+        for seat in cut.seats:
+            of_node = sum(other.main_bytes for other in cut.seats if (other.lab, other.box) == (seat.lab, seat.box))
+            most[seat.lab] = max(most[seat.lab], of_node)
+    return {lab: nbytes for lab, nbytes in most.items() if nbytes}
 
 
 def aligned_steps_per_s(cuts: MajorityCuts, shares: Mapping[str, float]) -> float:

@@ -20,6 +20,8 @@ MIXED_CROWD = RUN_CONFIGS / "open_3b.participants.yml"
 """The machines of open_3b.yaml."""
 LABS = RUN_CONFIGS / "labs.participants.yml"
 """The sites of labs.yaml."""
+CENTRES = RUN_CONFIGS / "centres.participants.yml"
+"""Those of centres.yaml."""
 EXPERTS = RUN_CONFIGS / "experts_30b.json"
 """The architecture of experts_30b.yaml."""
 EXPERTS_CLUSTER = RUN_CONFIGS / "experts_30b.participants.yml"
@@ -43,6 +45,10 @@ USES = {
     ),
     "mixed_homes.yaml": ("Eight homes and a billion parameters: plan, then `tessera invite`", "plan --config {}"),
     "labs.yaml": ("Four labs and 8 billion parameters", "plan --config {} --participants {participants}"),
+    "centres.yaml": (
+        "The same for computing centres, with 32 billion",
+        "plan --config {} --participants {participants}",
+    ),
     "open_3b.yaml": (
         "A small lab, strangers and 3 billion parameters",
         "plan --config {} --participants {participants}",
@@ -69,7 +75,7 @@ def write_run_configs(folder: Path) -> list[Path]:
     Raises ValueError, and writes nothing, if the folder has another file of such a name, or cannot be written.
     """
     sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS, MIXED_CROWD, OPEN_PARTICIPANTS, LABS, BATCH_SCRIPT]
-    sources += [EXPERTS, EXPERTS_CLUSTER]
+    sources += [CENTRES, EXPERTS, EXPERTS_CLUSTER]
     sources = [source for source in sources if source.exists()]  # a lab's wheel lacks the files that it has edited
     try:
         copies = {folder / source.name: _content(source, folder) for source in sources}

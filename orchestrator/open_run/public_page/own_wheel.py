@@ -19,6 +19,7 @@ from typing import Any
 from orchestrator.environment.installation.import_path import PACKAGES, ROOT
 from orchestrator.environment.installation.run_configs import (
     BATCH_SCRIPT,
+    CENTRES,
     FACTS,
     LABS,
     MIXED_CROWD,
@@ -110,7 +111,7 @@ def _metadata(project: dict[str, Any]) -> str:
 
 def _run_configs(*, is_clone: bool) -> list[Path]:
     """Return the shipped configs and examples, without those that the lab has edited or that have credentials."""
-    configs = [FACTS, LABS, MIXED_CROWD, ORDINARY, OPEN_PARTICIPANTS, BATCH_SCRIPT]
+    configs = [CENTRES, FACTS, LABS, MIXED_CROWD, ORDINARY, OPEN_PARTICIPANTS, BATCH_SCRIPT]
     configs += [RUN_CONFIGS / name for name in USES]
     if is_clone:
         command = ["git", "-C", str(RUN_CONFIGS.parent), "diff", "--name-only", "--relative", "HEAD", "--", "."]

@@ -11,7 +11,7 @@ from sharding.plan.partition import StageSpec, stage_parameters, trained_paramet
 from sharding.sections import Sections
 
 DISK_BYTES_PER_S = 500e6
-"""A lab's disk is assumed to be as fast as a SATA SSD, or as a busy shared file system."""
+"""Each node is assumed to read and write as fast as a SATA SSD, or as one client of a busy shared file system."""
 
 # A rank's processor time for a byte of its own part. All ranks work at once.
 STALL_S = 0.37e-9
@@ -45,7 +45,7 @@ class StateTimes:
 
     @staticmethod
     def of(run: Sections, stage: StageSpec, ranks: int, disk_share: float = 1.0) -> StateTimes:
-        """Return those of a stage that has this share of its lab's disk."""
+        """Return those of a stage that has this share of its node's disk."""
         parameters = stage_parameters(run.model, stage)
         return StateTimes(stage_state_bytes(run, stage), ranks, parameters, disk_share * DISK_BYTES_PER_S)
 

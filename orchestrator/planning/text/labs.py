@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 
-from orchestrator.planning.consortium import LabsOutlook, Queues, WholeReplicas, labs_outlook
+from orchestrator.planning.consortium import DeeperModel, LabsOutlook, Queues, WholeReplicas, labs_outlook
 from orchestrator.planning.lab_alone import LabAlone
 from orchestrator.planning.lab_jobs import LabJobs
 from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.layouts.state_times import DISK_BYTES_PER_S
-from orchestrator.planning.limits import LimitKind, speed_limit
+from orchestrator.planning.limits import Bound, Resource
 from orchestrator.planning.machines.participant import USUAL_TIME_SHARE
 from orchestrator.planning.presences import JOB_HOURS
 from orchestrator.planning.queue_gain import Switching, can_switch, lack_for_cuts
-from orchestrator.planning.run_plan import RunPlan
+from orchestrator.planning.run_plan import TOLERANCE, RunPlan
 from orchestrator.planning.text.open_run import days_text
 from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_settings
 from orchestrator.telemetry.format.text import count, duration, share, size
@@ -23,7 +24,32 @@ WORTH_TELLING = 1.02
 _WORTH_A_CLUB = 1.5
 """Below this gain, the plan says that the cards of several labs are poorly used."""
 _MOSTLY = 0.6
+_NEARLY_BUSY = 0.9
+"""If the busiest GPUs compute for this share of a step, no other resource is worth blaming."""
 _UNEQUAL = 1.9
+_BOUNDS = {
+    Resource.GPUS: ("The GPUs of {machine} compute", "More bandwidth would not help."),
+    Resource.BUS: ("The GPUs of {machine} compute or, mostly, wait for their bus", "More bandwidth would not help."),
+    Resource.BANDWIDTH: ("The link of {machine} to the other labs is busy", "More bandwidth would help."),
+    Resource.NETWORK: ("The link of {machine} to its lab's network is busy", "See its site's network_mbps."),
+    Resource.PROCESSOR: (
+        "The processor of {machine} encrypts and copies its traffic",
+        "More bandwidth would not help.",
+    ),
+    Resource.RELAY: ("The relay passes on the traffic of {machine}", "Direct links would help."),
+    Resource.WINDOWS: ("The TCP windows of {machine} are full", "Only a shorter round trip would help."),
+    Resource.LATENCY: ("The stages wait for messages on their way", "More bandwidth would not help."),
+    Resource.FILLING: ("The stages wait for the first and the last microbatches", "A larger step would help."),
+    Resource.AVERAGING: ("The replicas average their gradients", "A larger step would help."),
+}
+"""What happens while each resource bounds a step, and what follows from that."""
+_TOO_SLOW = {
+    Resource.BANDWIDTH: "the bandwidth is too low for these GPUs",
+    Resource.NETWORK: "a lab's own network is too slow for these GPUs",
+    Resource.PROCESSOR: "the nodes' processors cannot encrypt and copy the traffic of these GPUs fast enough",
+    Resource.RELAY: "the relay is too slow for these GPUs",
+    Resource.WINDOWS: "the round trips are too long for the TCP windows",
+}
 
 
 def labs_rows(plan: RunPlan, outlook: LabsOutlook) -> Iterator[tuple[str, str]]:
@@ -32,34 +58,39 @@ def labs_rows(plan: RunPlan, outlook: LabsOutlook) -> Iterator[tuple[str, str]]:
     if queues is None or queues.is_assumed:
         yield "Gain", _gain(outlook)
         if queues is not None:
-            yield "With queues", _queues(plan, queues)
+            yield "With queues", _queues(plan, outlook, queues)
     else:
-        yield "Gain", _queues(plan, queues)
+        yield "Gain", _queues(plan, outlook, queues)
         yield "Without queues", _gain(outlook)
-    if plan.config.layout.majority_cuts:
-        yield "Cuts", _cuts(plan, outlook.switching)
     yield "Together", _together(plan, outlook)
-    if outlook.jobs is not None:
-        yield "Jobs", _jobs(outlook.jobs)
     if outlook.alone is not None:
         yield "One lab", _alone(outlook.alone)
+    if outlook.bound is not None:
+        yield "Bound", _bound(plan, outlook.bound)
+    if outlook.deeper is not None:
+        yield "Deeper model", _deeper(outlook.deeper)
+    if plan.config.layout.majority_cuts:
+        yield "Cuts", _cuts(plan, outlook.switching)
+    if outlook.jobs is not None:
+        yield "Jobs", _jobs(outlook.jobs, outlook.switching)
     yield "Whole replicas", _whole_replicas(outlook.whole_replicas)
 
 
 def gain_lines(plan: RunPlan) -> Iterator[str]:
-    """Yield what labs gain by a plan, for their founding. It searches the alternatives for seconds."""
-    if (outlook := labs_outlook(plan)) is not None:
+    """Yield what labs gain by a plan, for their founding. It plans the lab alone for seconds."""
+    if (outlook := labs_outlook(plan, with_alternatives=False)) is not None:
         for label, text in labs_rows(plan, outlook):
             if label in ("Gain", "With queues", "Without queues", "Together", "Jobs"):
                 yield f"{label}: {text}"
 
 
 def labs_settings(outlook: LabsOutlook) -> Iterator[str]:
-    """Yield the settings of the alternatives."""
+    """Yield the settings of the alternatives. Beside cuts, whole replicas are one only if they may be faster."""
     if outlook.alone is not None:
         yield f"The lab alone: {outlook.alone.settings}"
-    if outlook.whole_replicas is not None:
-        yield f"Whole replicas: {outlook.whole_replicas.settings}"
+    whole = outlook.whole_replicas
+    if whole is not None and (outlook.switching is None or max(whole.speed, whole.speed_with_queues) > 1):
+        yield f"Whole replicas: {whole.settings}"
 
 
 def _gain(outlook: LabsOutlook) -> str:
@@ -75,15 +106,17 @@ def _gain(outlook: LabsOutlook) -> str:
 
 def _together(plan: RunPlan, outlook: LabsOutlook) -> str:
     best = plan.best
-    cut = outlook.switching.first_cut if outlook.switching else None
+    cut = outlook.switching.cuts[0] if outlook.switching and outlook.switching.cuts else None
     tokens_per_s = best.tokens / cut.step_s if cut else best.tokens_per_s
     token_factor = (cut or best).token_factor
     text = (
         f"{days_text(outlook.days)} for {count(plan.tokens)} tokens, with {outlook.labs} of the labs at "
         f"{count(tokens_per_s)} tokens/s."
     )
-    if cut:
-        text += f" That is their fastest cut, which is {cut.speed:.2f} times as fast as the best layout without cuts."
+    if outlook.queues and not outlook.queues.is_assumed and outlook.queues.overlap:
+        text += f" With their queues, it takes {days_text(outlook.days / outlook.queues.overlap)}."
+    if cut and abs(cut.speed - 1) > TOLERANCE:
+        text += f" Their fastest cut is {cut.speed:.2f} times as fast as the best layout without cuts."
     if unpriced := unpriced_settings(plan.chosen, best.layout.stages):
         text += f" {not_priced_sentence(unpriced)}"
     elif token_factor >= WORTH_TELLING:
@@ -91,7 +124,28 @@ def _together(plan: RunPlan, outlook: LabsOutlook) -> str:
     return text
 
 
-def _queues(plan: RunPlan, queues: Queues) -> str:
+def _bound(plan: RunPlan, bound: Bound) -> str:
+    busy, advice = _BOUNDS[bound.resource]
+    text = f"{busy.format(machine=bound.machine)} for {share(bound.share)} of a step"
+    if bound.resource in (Resource.GPUS, Resource.BUS):
+        return f"{text}. {advice}"
+    text += f", and the busiest GPUs compute for {share(bound.computing_share)}."
+    if bound.computing_share >= _NEARLY_BUSY:
+        return f"{text} So the GPUs are nearly the bound, too."
+    if bound.resource.carries_traffic and not (plan.costs.is_counted and not plan.costs.model.is_pretrained):
+        advice += " A larger model has more work for each byte."  # `DeeperModel` has no figures for it
+    return f"{text} {advice}"
+
+
+def _deeper(deeper: DeeperModel) -> str:
+    return (
+        f"It would pay, since it sends no more for a token. With model.num_layers={deeper.layers}, "
+        f"{count(deeper.parameters)} parameters would train at {count(deeper.tokens_per_s)} tokens/s, and the GPUs "
+        f"would do {deeper.work:.1f} times the work."
+    )
+
+
+def _queues(plan: RunPlan, outlook: LabsOutlook, queues: Queues) -> str:
     left = f"leave {share(queues.overlap)} of the speed"
     if queues.is_assumed:
         text = (
@@ -105,12 +159,12 @@ def _queues(plan: RunPlan, queues: Queues) -> str:
         )
     if queues.gain < _WORTH_A_CLUB:
         verdict = "does not pay" if queues.gain < 1 else "hardly pays"
-        reasons = " and ".join(_reasons(plan, queues))
-        text += f" That {verdict}{', because ' if reasons else ''}{reasons}."
+        reasons = "; ".join(_reasons(plan, outlook, queues))
+        text += f" That {verdict}{': ' if reasons else ''}{reasons}."
     return f"{text} If the labs reserve the same hours, the gain is {queues.gain_if_aligned:.2f}."
 
 
-def _reasons(plan: RunPlan, queues: Queues) -> Iterator[str]:
+def _reasons(plan: RunPlan, outlook: LabsOutlook, queues: Queues) -> Iterator[str]:
     """Yield why labs with queues gain little."""
     if queues.switching is not None:
         if queues.switching.training_share < _MOSTLY:
@@ -122,12 +176,24 @@ def _reasons(plan: RunPlan, queues: Queues) -> Iterator[str]:
         yield "the run waits for absent labs" + " (see layout.majority_cuts)" * has_choice
     if queues.overlap < _MOSTLY and (max_idle_s := plan.config.mesh.max_idle_s):
         yield f"a job that has waited for {duration(max_idle_s)} goes back into its queue (mesh.max_idle_s)"
-    cuts_wait = queues.switching is not None and 2 * queues.switching.line_share > queues.switching.training_share
-    if cuts_wait or speed_limit(plan.best).kind is LimitKind.LINK:
-        yield "the bandwidth is too low for these GPUs"
+    if resource := _too_slow(outlook):
+        yield _TOO_SLOW[resource]
     speeds = [sum(plan.participants[number].flops for number in site) for site in sites_of(plan.participants)]
     if max(speeds) >= _UNEQUAL * min(speeds):
         yield f"the GPUs of one lab are {max(speeds) / min(speeds):.1f} times as fast as those of another"
+
+
+def _too_slow(outlook: LabsOutlook) -> Resource | None:
+    """Return what carries too little traffic for the GPUs in most of the time in which the labs train, if anything."""
+    cuts = outlook.switching.cuts if outlook.switching else ()
+    bounds = [(cut.bound, cut.time_share) for cut in cuts] or [(outlook.bound, 1.0)]
+    waiting: defaultdict[Resource, float] = defaultdict(float)
+    for bound, time_share in bounds:
+        if bound and bound.resource.carries_traffic and bound.computing_share < _NEARLY_BUSY:
+            waiting[bound.resource] += time_share
+    if 2 * sum(waiting.values()) <= sum(time_share for _, time_share in bounds):
+        return None
+    return max(waiting, key=waiting.__getitem__)
 
 
 def _cuts(plan: RunPlan, switching: Switching | None) -> str:
@@ -138,7 +204,7 @@ def _cuts(plan: RunPlan, switching: Switching | None) -> str:
         )
     if not switching.cuts:
         return " ".join(switching.shares)
-    cuts = f"one of {switching.cuts} cuts" if switching.cuts > 1 else "the only cut"
+    cuts = f"one of {len(switching.cuts)} cuts" if len(switching.cuts) > 1 else "the only cut"
     return (
         f"The labs that have GPUs train, if they are a majority and {cuts} fits them. That "
         f"holds for {share(switching.training_share)} of the time. A change of the cut takes "
@@ -146,13 +212,25 @@ def _cuts(plan: RunPlan, switching: Switching | None) -> str:
     )
 
 
-def _jobs(jobs: LabJobs) -> str:
-    return (
+def _jobs(jobs: LabJobs, switching: Switching | None) -> str:
+    text = (
         f"Ask each Slurm for a notice of at least {jobs.notice_s} s, before the time limit (--signal) and before a "
-        f"preemption (GraceTime). A stage has up to {size(jobs.state_bytes)}, whose snapshot takes "
-        f"{duration(jobs.save_s)} if its lab's disk writes {size(DISK_BYTES_PER_S)}/s. A start takes "
-        f"{duration(jobs.start_s)}. So common jobs of 4 hours train for {share(jobs.training_share_4h)} of their time, "
-        f"and those of a day for {share(jobs.training_share_24h)}."
+        "preemption (GraceTime). "
+    )
+    disk = f"{size(DISK_BYTES_PER_S)}/s"
+    if switching is None or not switching.cuts:
+        text += (
+            f"A stage has up to {size(jobs.state_bytes)}, whose snapshot takes {duration(jobs.save_s)} if its node "
+            f"writes {disk}. "
+        )
+    else:
+        text += f"That holds if all nodes write {disk} each at once. "
+        if switching.main_bytes:
+            needs = ", ".join(f"{lab} {size(nbytes)}" for lab, nbytes in switching.main_bytes.items())
+            text += f"A node needs this much main memory: {needs}. "
+    return (
+        f"{text}A start takes {duration(jobs.start_s)}, so common jobs of 4 hours train for "
+        f"{share(jobs.training_share_4h)} of their time, and those of a day for {share(jobs.training_share_24h)}."
     )
 
 

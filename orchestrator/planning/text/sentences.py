@@ -15,9 +15,8 @@ from orchestrator.planning.consortium import is_consortium
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.founders import founder_notes, founders_of
 from orchestrator.planning.layouts.forecasts import PlannedLayout
-from orchestrator.planning.layouts.link_rates import HOST_BYTES_PER_S
 from orchestrator.planning.layouts.stage_costs import extra_rounds
-from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
+from orchestrator.planning.limits import LimitKind, Resource, bound_of, speed_limit
 from orchestrator.planning.queue_gain import has_cuts
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.traffic_settings import MANY_MACHINES, loss_costs
@@ -32,6 +31,14 @@ SHORT_ROUNDS_SHARE = 0.15
 """From this share of a run's time on, the plan names its short first rounds."""
 WORTH_DOUBLING = 1.2
 """If twice the machines gain less than this, the plan says that more stop helping."""
+_RESOURCES = {
+    Resource.GPUS: "compute",
+    Resource.BUS: "the bus between the GPUs",
+    Resource.NETWORK: "the site's own network, for the traffic",
+    Resource.PROCESSOR: "encrypting and copying the traffic",
+    Resource.RELAY: "the relay, for the traffic",
+    Resource.WINDOWS: "the TCP windows",
+}
 
 
 def export_note(plan: RunPlan) -> Iterator[str]:
@@ -87,42 +94,20 @@ def _why_unfit(plan: RunPlan) -> str:
 def describe_limit(planned: PlannedLayout, plan: RunPlan) -> str:
     """Return what limits a layout, such as `uplink of lab-2 (stage 1), 93 %`."""
     limit = speed_limit(planned)
-    name = plan.participants[limit.participant].name if limit.participant is not None else ""
+    bound = bound_of(planned, plan.participants)
+    link = "uplink" if limit.uplink else "downlink"
     match limit.kind:
-        case LimitKind.COMPUTE:
-            what = f"{_device_limit(planned, limit)} of {name} (stage {limit.stage})"
-        case LimitKind.LINK:
-            what = f"{_link_limit(planned, plan, limit)} of {name} (stage {limit.stage})"
+        case LimitKind.COMPUTE | LimitKind.LINK:
+            what = f"{_RESOURCES.get(bound.resource, link)} of {bound.machine} (stage {limit.stage})"
         case LimitKind.AVERAGING:
             what = f"averaging in stage {limit.stage}"
         case LimitKind.LAB_LINK:
-            what = f"the lab's {'uplink' if limit.uplink else 'downlink'}"
+            what = f"the lab's {link}"
         case LimitKind.LATENCY:
             what = "waiting for messages on their way"
         case LimitKind.FILLING:
             what = "waiting for the first and last microbatches"
     return f"{what}, {share(limit.share)}"
-
-
-def _device_limit(planned: PlannedLayout, limit: SpeedLimit) -> str:
-    use = planned.boxes[planned.members.index(limit.participant)] if planned.boxes else None
-    return "the bus between the GPUs" if use and use.bus_s > use.microbatch_s / 2 else "compute"
-
-
-def _link_limit(planned: PlannedLayout, plan: RunPlan, limit: SpeedLimit) -> str:
-    """Return what bounds a connection that is busy: its line, or something that lets it carry less than that."""
-    assert limit.participant is not None
-    machine = plan.participants[limit.participant]
-    reached = planned.step.replicas[planned.members.index(limit.participant)].connection
-    rate, line = (reached.up, machine.connection.up) if limit.uplink else (reached.down, machine.connection.down)
-    if math.isclose(rate, HOST_BYTES_PER_S):
-        return "encrypting and copying the traffic"
-    if rate < 0.99 * line and any(other.site and other.site.is_relayed for other in plan.participants):
-        return "the relay, for the traffic"
-    shares_line = machine.site is not None and sum(other.site == machine.site for other in plan.participants) > 1
-    if rate < 0.99 * line and not (machine.lab or shares_line or (machine.site and machine.site.network.up < line)):
-        return "the TCP windows"
-    return "uplink" if limit.uplink else "downlink"
 
 
 def reason(plan: RunPlan) -> str:
@@ -225,14 +210,25 @@ def _drafts_sentence(drafts: Drafts) -> str:
     )
 
 
-def notes(plan: RunPlan) -> list[str]:
-    """Return what the best layout costs in loss and safety, and what its settings do not say."""
+def notes(plan: RunPlan, *, of_layout: bool = True) -> list[str]:
+    """Return what the best layout costs in loss and safety, and what its settings do not say.
+
+    Without `of_layout`, only what holds for any layout of the run is left, as labs with cuts need it.
+    """
     layout = plan.best.layout
     found = loss_costs(plan.chosen, layout.stages, max(map(len, layout.groups)))
     found += filter(None, [choice_sentence(plan.config, plan.chosen)])
     in_fp32 = plan.chosen.local.compute_type(plan.chosen.model.dtype, has_bf16=True) == "fp32"
     if in_fp32 and any(one.on_gpu for one in plan.participants):
         found.append("GPUs compute in fp32. With local.dtype=auto, those from RTX 30 on are at least twice as fast.")
+    if of_layout:
+        found += _layout_notes(plan)
+    return [*found, *plan.ignored, *architecture_lines(plan.costs.model)]
+
+
+def _layout_notes(plan: RunPlan) -> list[str]:
+    layout = plan.best.layout
+    found: list[str] = []
     if plan.config.layout.reserved_stages:
         found += founder_notes(plan)
     elif more := len(plan.best.members) - layout.stages * layout.replicas:
@@ -246,7 +242,7 @@ def notes(plan: RunPlan) -> list[str]:
     found += _more_machines_note(plan)
     found += _stand_in_notes(plan)
     found += _holder_notes(plan)
-    return [*found, *plan.ignored, *architecture_lines(plan.costs.model)]
+    return found
 
 
 def _holder_notes(plan: RunPlan) -> Iterator[str]:

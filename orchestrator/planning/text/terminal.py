@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
 from actors.steps.shared.shard_jobs import JobKind
-from orchestrator.planning.consortium import labs_outlook
+from orchestrator.planning.consortium import LabsOutlook, labs_outlook
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.forecasts import PlannedLayout
+from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.progress import Notify, silent
+from orchestrator.planning.queue_gain import UsedCut
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.text.labs import labs_rows, labs_settings
@@ -36,6 +38,7 @@ from sharding.plan.presets import parameter_count
 
 MAX_PARTICIPANTS = 24
 """Rows; with more participants, the busiest ones are shown."""
+MAX_CUTS = 8
 WIDTH = 68
 """Characters of a whole step."""
 MAX_ROWS = 16
@@ -49,14 +52,15 @@ def render_plan(plan: RunPlan, notify: Notify = silent) -> RenderableType:
     first_lines: list[RenderableType] = [Text(), _labelled_lines(outlook_rows(plan, outlook))] if outlook else []
     alternatives = list(without_splitting(plan))
     if labs := labs_outlook(plan, notify):
+        if labs.switching and labs.switching.cuts:
+            return _with_cuts(plan, labs, labs.switching.cuts)
         first_lines = [Text(), _labelled_lines(labs_rows(plan, labs))]
         alternatives = list(labs_settings(labs))
     for sentence in export_note(plan):
         first_lines += [Text(), Text(sentence)]
     box_lines: list[RenderableType] = [Text(), _boxes(plan)] if any(best.boxes) else []
     parts: list[RenderableType] = [
-        f"{count(parameter_count(plan.costs.model))} parameters, {counted(len(plan.participants), 'participant')}, "
-        f"{count(best.tokens)} tokens a step, {count(plan.tokens)} tokens in all",
+        _headline(plan, counted(len(plan.participants), "participant")),
         *first_lines,
         Text(),
         _layouts(plan),
@@ -82,12 +86,54 @@ def render_plan(plan: RunPlan, notify: Notify = silent) -> RenderableType:
     return Group(*parts)
 
 
+def _with_cuts(plan: RunPlan, labs: LabsOutlook, cuts: Sequence[UsedCut]) -> RenderableType:
+    """Return the plan of labs with cuts. They use none of the layouts that other plans show."""
+    sites = len(sites_of(plan.participants))
+    needed = " ".join(f"{key}={value}" for key, value in plan.traffic_settings.items())
+    return Group(
+        _headline(plan, f"{counted(sites, 'lab')} with {counted(len(plan.participants), 'node')}"),
+        Text(),
+        _labelled_lines(labs_rows(plan, labs)),
+        Text(),
+        _cuts(plan, cuts, sites),
+        Text(),
+        Text("The founding chooses the layers and the degrees of each cut.", "bold"),
+        *([Text(f"Found the club with {needed}", "cyan")] if needed else []),
+        *map(Text, notes(plan, of_layout=False)),
+        *map(Text, labs_settings(labs)),
+    )
+
+
+def _headline(plan: RunPlan, machines: str) -> str:
+    return (
+        f"{count(parameter_count(plan.costs.model))} parameters, {machines}, {count(plan.best.tokens)} tokens a step, "
+        f"{count(plan.tokens)} tokens in all"
+    )
+
+
+def _cuts(plan: RunPlan, cuts: Sequence[UsedCut], labs: int) -> Table:
+    table = _table("cut", "stages", "step", "tokens/s", "of the time", "bound")
+    first, *others = cuts
+    for cut in [first, *sorted(others, key=lambda cut: -cut.time_share)][:MAX_CUTS]:
+        table.add_row(
+            Text("all labs" if len(cut.labs) == labs else ", ".join(cut.labs)),
+            str(cut.stages),
+            duration(cut.step_s),
+            count(plan.best.tokens / cut.step_s),
+            share(cut.time_share),
+            cut.bound.resource.value if cut.bound else "",
+        )
+    if len(cuts) > MAX_CUTS:
+        table.caption = f"The most used {MAX_CUTS} of {len(cuts)}; --json has all of them."
+    return table
+
+
 def _table(*columns: str, gap: int = 2) -> Table:
     """Return a table that fits into 80 columns: sentences wrap, and numbers never do."""
     table = Table(box=None, padding=(0, gap, 0, 0), pad_edge=False, header_style="dim")
     for name in columns:
-        left = name in ("", "limit", "participant", "node", "layers", "other settings", "training")
-        table.add_column(name, justify="left" if left else "right", no_wrap=name not in ("limit", "training"))
+        left = name in ("", "cut", "bound", "participant", "node", "layers", "other settings", "training")
+        table.add_column(name, justify="left" if left else "right", no_wrap=name not in ("cut", "training"))
     return table
 
 

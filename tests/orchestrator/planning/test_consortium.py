@@ -22,6 +22,7 @@ from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.lab_jobs import lab_jobs
 from orchestrator.planning.lab_needs import lab_needs
 from orchestrator.planning.layouts.placement import stages_of
+from orchestrator.planning.limits import Resource, bound_of
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.offers import Offer, chosen_cut, cut_stages
 from orchestrator.planning.planner import make_plan
@@ -66,12 +67,13 @@ def assert_starts_on(cards, card_gib, settings):
 def test_the_plan_begins_with_the_gain_and_train_accepts_all_that_it_prints(tmp_path):
     plan = plan_of(tmp_path, sites(more="time_share: 0.7, "))
     lines = printed(plan).splitlines()
-    assert [line.split("  ")[0] for line in lines[2:8]] == [
+    assert [line.split("  ")[0] for line in lines[2:9]] == [
         "Gain",
         "Without queues",
         "Together",
-        "Jobs",
         "One lab",
+        "Bound",
+        "Jobs",
         "Whole replicas",
     ]
     assert [line.split()[:4] for line in lines if line.startswith("lab-1")][-1] == ["lab-1", "1", "2", "1"]
@@ -313,10 +315,10 @@ def test_the_days_and_the_gain_without_queues_are_those_of_the_cut_that_trains(t
     outlook = labs_outlook(plan)
     first = planned_cuts(plan).cuts[0]
     steps = plan.tokens / plan.best.tokens
-    assert outlook.switching.first_cut and outlook.days == pytest.approx(steps * first.step_s / 86_400)
+    assert outlook.days == pytest.approx(steps * first.step_s / 86_400)
     assert outlook.gain == pytest.approx(outlook.alone.days / outlook.days, rel=0.02)
     rows = dict(labs_rows(plan, outlook))
-    assert "their fastest cut" in rows["Together"] and "times as fast as those of another" in rows["Gain"]
+    assert "Their fastest cut" in rows["Together"] and "times as fast as those of another" in rows["Gain"]
     assert "layout.max_model_share leaves some majorities without a cut" in rows["Gain"]
 
 
@@ -333,7 +335,45 @@ def test_the_cuts_are_shown_for_a_model_that_fits_no_lab(tmp_path, monkeypatch):
 
 def test_slow_lines_are_named_if_they_limit_the_cuts_but_not_the_best_layout(tmp_path):
     with_h100s = (RUN_CONFIGS / "labs.participants.yml").read_text().replace("rtx-4090", "h100")
-    (tmp_path / "labs.yaml").write_text(with_h100s)
+    (tmp_path / "labs.yaml").write_text(with_h100s.replace("10000", "5000"))  # below what a processor carries
     plan = make_plan(load(str(RUN_CONFIGS / "labs.yaml")), str(tmp_path / "labs.yaml"), 0, (), given=())
     gain = first_lines(plan)["Gain"]
     assert "does not pay" in gain and "the bandwidth is too low" in gain
+
+
+def test_labs_of_unequal_size_get_cuts_and_the_plan_shows_only_these(tmp_path):
+    plan = plan_of(tmp_path, unequal((0.7, f"{BOX}, {BOX}"), *[(0.7, BOX)] * 3), *CUTS)
+    text = printed(plan)
+    assert "4 labs with 5 nodes" in text and "does not count" not in text
+    assert re.search(r"^all labs .* compute", text, re.MULTILINE) and re.search(r"^b, c, d ", text, re.MULTILINE)
+    assert "microbatches" not in text.partition("The lab alone:")[0] and "One step" not in text
+    shares = re.search(r"shares of the model: a (\S+) %, b", text)
+    assert 40 < float(shares[1]) <= 52.1, "the share counts both nodes"
+    assert re.search(r"main memory: a \S+ GB, b", text)
+
+
+FAST = "{gpu: h100, gpus: 8}"
+
+
+@pytest.mark.parametrize(
+    ("labs", "resource"),
+    [
+        (sites(2), Resource.GPUS),
+        (sites(2, 1000, machines=FAST), Resource.BANDWIDTH),
+        (sites(2, 100_000, "network_mbps: 1000, ", FAST), Resource.NETWORK),
+        (sites(2, 100_000, "network_mbps: 100000, relayed: true, ", FAST), Resource.RELAY),
+    ],
+    ids=lambda value: value.name if isinstance(value, Resource) else "",
+)
+def test_the_bound_is_what_really_carries_too_little(tmp_path, labs, resource):
+    plan = plan_of(tmp_path, labs)
+    assert bound_of(plan.best, plan.participants).resource is resource
+
+
+def test_a_deeper_model_is_proposed_only_where_traffic_leaves_the_gpus_idle_and_it_is_as_fast_as_promised(tmp_path):
+    slow = sites(2, 2000, machines="{gpu: h100, gpus: 2}")
+    deeper = labs_outlook(plan_of(tmp_path, slow)).deeper
+    followed = plan_of(tmp_path, slow, f"model.num_layers={deeper.layers}")
+    assert deeper.layers > 6 and deeper.work > 1.25
+    assert followed.best.tokens_per_s == pytest.approx(deeper.tokens_per_s, rel=0.03)
+    assert labs_outlook(plan_of(tmp_path, sites(2))).deeper is None

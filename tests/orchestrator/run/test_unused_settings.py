@@ -130,7 +130,7 @@ def test_the_line_has_the_value_that_takes_the_place(settings, says):
 def test_a_shipped_config_has_no_such_line(path, monkeypatch):
     # No model is fetched: its config.json decides none of these settings.
     monkeypatch.setattr("orchestrator.config.pretrained._model_settings", lambda config: {})
-    config = load(str(path), defaults=DEFAULTS if path.stem == "labs" else {})  # it is only for `tessera host`
+    config = load(str(path), defaults=DEFAULTS if path.stem in ("labs", "centres") else {})  # only for `tessera host`
     notes = [*unused_settings(config), *unused_by_command("train", config, starts_cluster=False)]
     notes += unused_by_command("reference", config, starts_cluster=False)
     if "club" in path.stem:

@@ -112,6 +112,7 @@ MACHINES = {
     "club": [(2.0, 0.0, 8, 0)],
     "new_model_club": [(2.0, 0.0, 8, 0)] * 4,
     "labs": [(32.0, 8.0, 512, 24)] * 4,
+    "centres": [(16.0, 4.0, 512, 80)] * 16,
     "cluster": [(8.0, 1.0, 16, 8)],
     "laptop": [(8.0, 0.0, 16, 0)],
     "home": [(8.0, 0.0, 16, 0)],
@@ -124,7 +125,10 @@ MACHINES = {
     "open_small": [(8.0, 0.0, 16, 0)],
 }
 """Run config -> the machines that it is for: CPUs, GPUs, GiB of memory, GiB of each GPU."""
-PLANNED = {"labs": ["train.microbatch_size=8", "local.data_parallel=8", "local.offload=cpu"]}
+PLANNED = {
+    "labs": ["train.microbatch_size=8", "local.data_parallel=8", "local.offload=cpu"],
+    "centres": ["layout.stages=16", "layout.replicas=1", "local.data_parallel=4"],
+}
 """What a config leaves to the planner."""
 
 
