@@ -121,7 +121,7 @@ def _plain(value: Any) -> Any:
     if kind is str or kind is int or kind is bytes or kind is bool or value is None:
         return value
     if kind is tuple or kind is list:
-        return [_plain(item) for item in value]
+        return [item if type(item) is int else _plain(item) for item in value]  # a call for each index would count
     if kind is dict:
         return [(_plain(key), _plain(value[key])) for key in sorted(value)]
     if isinstance(value, float):

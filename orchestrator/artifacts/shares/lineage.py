@@ -136,10 +136,10 @@ def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | 
     if timeline is not None and proven.rollbacks:
         proven = follow(genesis, _Timeline(decisions, timeline - run.first_timeline))
     steps = Ranges()
-    for decision in proven.commits.values():
-        record = decision.record if decision.has_details else None  # a guest of a large run does not learn who counted
-        if record is not None and record.tokens and (limit is None or record.commit <= limit):
-            for step in range(record.step, record.commit):
+    abridged = Ranges.of(proven.abridged)  # a guest of a large run does not learn who counted
+    for first, number in zip(proven.commits, proven.trained, strict=True):
+        if first not in abridged and (limit is None or first + number <= limit):
+            for step in range(first, first + number):
                 steps.add(step + 1)
     trained = contributions(proven, parameters_of(genesis), limit, earned=True)
     counted = CountedRun(run, members, trained, steps.ranges(), served, proven.decisions > 0)

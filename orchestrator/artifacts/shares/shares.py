@@ -62,7 +62,7 @@ def show_shares(
         run, checkpoint = _find(runs, places)
         if later and checkpoint is None and run.trains:
             run = newest_resume(runs, run)
-        with reading_progress(console) as shown:
+        with reading_progress() as shown:
             lineage = lineage_of(runs, run, checkpoint, shown)
         stated = [(one.stored, rule) for one in lineage.runs if (rule := stated_rule(one)) is not None]
         deciding, rule = max(stated, key=lambda pair: pair[0].order, default=(run, SharesConfig()))

@@ -160,21 +160,26 @@ class ProvenRun:
     """For each of `rollbacks`, the last slot whose step it can have given up."""
     has_gap: bool = False
     """Whether `problem` is only that decisions are missing, as at a site that was off for long."""
+    trained: Sequence[int] = ()
+    """For each of `commits`, the number of its steps that have trained the model. The closing one only validates it."""
+    has_all_details: bool = False
+    """Whether it is known that `abridged` is empty, which saves reading the decisions again."""
 
     @cached_property
     def abridged(self) -> list[tuple[int, int]]:
         """First and last of the steps in a row whose decisions lack their details."""
+        if self.has_all_details:
+            return []
         steps = Ranges()
         for record in (decision.record for decision in self.commits.values() if not decision.has_details):
             for one in record.single_steps() if record is not None else ():
                 steps.add(one.step)
         return [(first, last) for first, last in steps.ranges()]
 
-    @cached_property
+    @property
     def steps(self) -> int:
-        """Number of steps that have trained the model. The closing one only validates it."""
-        records = (decision.record for decision in self.commits.values())
-        return sum(record.commit - record.step for record in records if record is not None and record.tokens > 0)
+        """Number of steps that have trained the model."""
+        return sum(self.trained)
 
 
 def proofs_of(genesis: Genesis) -> DecisionProofs:
@@ -196,6 +201,8 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
     committed = Ranges()
     rollbacks: list[tuple[int, int]] = []
     steps = array("q")
+    trained = array("q")
+    has_all_details = True
     newest: Decision | None = None
     trusted: list[int] = []
     problem = ""
@@ -217,9 +224,12 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
         step = newest.step if newest.record is None else newest.record.step
         if step <= last:  # a rollback gives up the steps from its own on; its decision may be missing here
             rollbacks.append((newest.slot - (newest.record is not None), step))
-            del steps[bisect_left(steps, step) :]
+            kept = bisect_left(steps, step)
+            del steps[kept:], trained[kept:]
         if newest.record is not None:
             steps.append(step)
+            trained.append(newest.record.commit - step if newest.record.tokens > 0 else 0)
+            has_all_details &= newest.has_details
         last = min(last, step - 1) if newest.record is None else max(step, newest.record.commit - 1)
         for one in range(step, last + 1):
             committed.add(one)
@@ -236,4 +246,6 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
         tuple(convictions.found),
         tuple(slot for slot, _ in rollbacks),
         has_gap,
+        trained,
+        has_all_details,
     )

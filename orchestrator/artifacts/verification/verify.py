@@ -43,7 +43,7 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
     ledger = LedgerParts(folder)
     genesis = ledger.genesis
     genesis.check(_read(Path(owner)) if owner else "")
-    with reading_progress(console) as shown:
+    with reading_progress() as shown:
         decisions = shown(ledger)
         newest = follow(genesis, decisions)
         training = ProvenTraining(folder, genesis, decisions, newest, shown)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from pathlib import Path
 
 from rich.console import Console
@@ -13,13 +12,12 @@ from rich.table import Table
 from rich.text import Text
 
 from orchestrator.artifacts.shares.division import whose_data
-from orchestrator.artifacts.verification.progress import Shown, reading_progress
+from orchestrator.artifacts.verification.progress import reading_progress
 from orchestrator.club.folder.club_folder import ClubFolder, club_named, versions_json
 from orchestrator.club.folder.start import printable, score_lines
 from orchestrator.club.formats.versions import Version, version_of
 from orchestrator.club.migrations.versions import with_validation_sets
 from orchestrator.config.run_config import ConfigError
-from orchestrator.environment.output.console import PlainConsole
 from orchestrator.telemetry.report_folders import folder_of_run
 
 SCORED_VERSIONS = 5
@@ -70,12 +68,8 @@ def verified_folder(target: str, version: int) -> str:
         return target
     number = version or club.notice.versions[-1].number
     report = folder_of_run(f"{target}-v{club.version(number).number}" if number > 1 else target)
-    with _progress() as shown:
+    with reading_progress() as shown:
         return str(report if report.is_dir() else club.training_records(number, shown))
-
-
-def _progress() -> AbstractContextManager[Shown]:
-    return reading_progress(PlainConsole(stderr=True))
 
 
 def share_places(places: Sequence[str], version: int) -> list[str]:
@@ -84,7 +78,7 @@ def share_places(places: Sequence[str], version: int) -> list[str]:
     club = club_named(first) if version else ClubFolder.find(first)
     if club is None or (not version and Path(first).exists()):
         return list(places)
-    with _progress() as shown:
+    with reading_progress() as shown:
         records = club.records(shown)
     report = folder_of_run(club.notice.run_id)
     is_alone = len(ClubFolder.all(club.notice.run_id)) == 1  # reports are named by the run id alone

@@ -6,6 +6,7 @@ import io
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -17,8 +18,8 @@ from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import Owner
 from orchestrator.artifacts.shares.shares import show_shares
 from orchestrator.artifacts.shares.stored_runs import StoredRun
+from orchestrator.artifacts.verification import progress
 from orchestrator.artifacts.verification.cuts import ProvenTraining
-from orchestrator.artifacts.verification.progress import reading_progress
 from orchestrator.artifacts.verification.proven_run import follow
 from orchestrator.config.loading import shared_values
 from orchestrator.config.run_config import RunConfig
@@ -106,16 +107,20 @@ def test_steps_that_were_given_up_do_not_stand_in_for_those_of_a_missing_cut(cut
     assert (training.run.problem, training.cuts, training.steps) == ("", 3, 6)
 
 
-def test_an_earlier_cut_is_not_read_again_for_its_steps_and_a_terminal_shows_each_reading(cuts):
+def test_no_cut_is_read_again_for_its_steps_and_a_log_shows_each_reading(cuts, capsys, monkeypatch):
+    monkeypatch.setattr(progress, "LOGGED_DECISIONS", 1)
     cuts.write(0, None, range(5))
     ledger = Ledger(cuts.write(2, (0, 4), range(4, 6)))
-    with reading_progress(PlainConsole(file=io.StringIO(), force_terminal=True)) as shown:
+    with progress.reading_progress() as shown:
         decisions = shown(ledger)
-        with mock.patch.object(decisions.progress, "update") as update:
-            training = ProvenTraining(cuts.report, ledger.genesis, decisions, follow(ledger.genesis, decisions), shown)
-            assert (training.run.problem, training.steps, training.run.rollbacks) == ("", 6, (4,))
-    lines = Counter(call.kwargs["description"] for call in update.call_args_list)
-    assert (lines["Checking the signatures of step 2"], lines["Comparing and counting step 2"]) == (1, 1)
+        training = ProvenTraining(cuts.report, ledger.genesis, decisions, follow(ledger.genesis, decisions), shown)
+        assert (training.run.problem, training.steps, training.run.rollbacks) == ("", 6, (4,))
+        assert not training.run.abridged
+    said = capsys.readouterr()
+    lines = Counter(said.err.splitlines())
+    assert (lines["Checking the signatures of step 2 ..."], lines["Comparing and counting step 2 ..."]) == (1, 1)
+    assert (lines["Checking the signatures of step 6 ..."], lines["Comparing and counting step 6 ..."]) == (1, 0)
+    assert not said.out
 
 
 def test_a_cut_continues_a_checkpoint_from_after_a_rollback(cuts):
@@ -147,7 +152,9 @@ def test_a_former_host_cannot_write_the_history_after_its_time(cuts, tmp_path):
     assert training.run.has_gap and training.cuts == 1
 
 
-def test_shares_look_at_each_cut_a_bounded_number_of_times_and_show_their_progress(cuts):
+def test_shares_look_at_each_cut_a_bounded_number_of_times_and_show_their_progress(cuts, monkeypatch):
+    monkeypatch.setattr(progress, "PlainConsole", partial(PlainConsole, force_terminal=True))
+
     def looks(count):
         for cut in range(len(list(cuts.report.glob("cuts/*"))), count):
             newest = cuts.write(2 * cut, (2 * cut - 2, cut) if cut else None, [cut])
