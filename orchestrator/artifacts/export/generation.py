@@ -10,9 +10,11 @@ Legend: B batch of one, T new tokens, D hidden size.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from itertools import takewhile
+from operator import eq
 
 import numpy as np
 import torch
@@ -48,8 +50,20 @@ from sharding.sampling.scores import read_score, score_table
 from sharding.sampling.token_choice import choose_tokens, penalize
 
 DEFAULT_TOKENS = 256
-PROMPT_PIECE = 256
-"""Tokens of a prompt that are computed together. Each has logits for the whole vocabulary."""
+PROMPT_PIECE = 2048
+"""Tokens that pass the layers together. Only the first piece attends without a mask, which is much faster."""
+HEAD_ROWS = 512
+"""Tokens that have logits for the whole vocabulary at the same time."""
+SOFTMAX_ROWS = 16
+"""The log-probabilities of this many tokens stay in a processor's cache."""
+
+
+@dataclass
+class ScoredText:
+    """The text that was scored last. The choices of a task share their question, and its questions their examples."""
+
+    ids: Sequence[int] = ()
+    cache: KVCache = field(default_factory=KVCache)
 
 
 @dataclass(frozen=True)
@@ -133,14 +147,10 @@ class TextModel:
         cache = KVCache()
         cached = 0
         for _ in range(min(max_tokens, window + 1 - len(ids)) if window else max_tokens):
-            if self._starts_anew(cached, len(ids)):
-                cache = KVCache()
-                logits_TV = self._head(self._whole_text(ids, cache)[-1:])
-            else:
-                for first in range(cached, len(ids), PROMPT_PIECE):
-                    logits_TV = self._logits(ids[: first + PROMPT_PIECE], first, cache)
+            for _, x_TD in self._pieces(ids, cached, cache):
+                last_1D = x_TD[-1:]
             cached = len(ids)
-            logits_1V = logits_TV[-1:].float()
+            logits_1V = self._head(last_1D).float()
             penalize(logits_1V, [(0, rule, ids, len(prompt))] * rule.changes_logits)
             (token,) = choose_tokens(logits_1V, [rule], [len(ids)])
             if token == NOT_FINITE:
@@ -150,21 +160,45 @@ class TextModel:
             ids.append(token)
             yield token
 
-    def scores(self, ids: Sequence[int], score_from: int) -> list[Score]:
-        """Return how likely each token from this position on is. The position must be 1 or more."""
-        cache = KVCache(self.config.sliding_window)
+    def scores(self, ids: Sequence[int], score_from: int, earlier: ScoredText | None = None) -> list[Score]:
+        """Return how likely each token from this position on is. The position must be 1 or more.
+
+        What the text has in common with an `earlier` one is not computed again. This one then takes its place.
+        """
         before = list(ids[:-1])
+        cache = KVCache(self.config.sliding_window)
+        cached = 0
+        if earlier is not None and self.config.generic is None and not self.config.block:  # others cannot go back
+            cached = sum(takewhile(bool, map(eq, earlier.ids, before[: score_from - 1], strict=False)))
+            cache = earlier.cache if cached else cache
+            for layer in cache.layers.values():
+                layer.tokens = cached
+            earlier.ids = before
+            earlier.cache = cache
         scores: list[Score] = []
-        x_TD = self._whole_text(before, cache) if self._starts_anew(0, len(before)) else None
-        for first in range(0, len(before), PROMPT_PIECE):
-            if x_TD is None:
-                logits_TV = self._logits(before[: first + PROMPT_PIECE], first, cache)
-            else:
-                logits_TV = self._head(x_TD[first : first + PROMPT_PIECE])
-            if tokens := ids[max(first + 1, score_from) : first + 1 + PROMPT_PIECE]:
-                table = score_table(logits_TV[-len(tokens) :], torch.tensor(tokens, device=logits_TV.device), 0)
-                scores += [read_score(row, 0) for row in table.tolist()]
+        for end, x_TD in self._pieces(before, cached, cache):
+            if tokens := ids[max(end + 1 - len(x_TD), score_from) : end + 1]:
+                tokens_T = torch.tensor(tokens, device=x_TD.device)
+                for part in zip(x_TD[-len(tokens) :].split(HEAD_ROWS), tokens_T.split(HEAD_ROWS), strict=True):
+                    scores += self._scored(*part)
         return scores
+
+    def _scored(self, x_TD: Tensor, tokens_T: Tensor) -> list[Score]:
+        parts = zip(self._head(x_TD).split(SOFTMAX_ROWS), tokens_T.split(SOFTMAX_ROWS), strict=True)
+        return [read_score(row, 0) for row in torch.cat([score_table(*part, 0) for part in parts]).tolist()]
+
+    def _pieces(self, ids: list[int], cached: int, cache: KVCache) -> Iterator[tuple[int, Tensor]]:
+        """Yield where each piece of the tokens after the cached ones ends, and the head's input for it."""
+        whole_TD = None
+        if self._starts_anew(cached, len(ids)):
+            self._hidden(ids[:1], 0, KVCache())  # gradual frequencies stay those of the longest text until a short one
+            cache.stages.clear()
+            cache.layers.clear()
+            cached = 0
+            whole_TD = self._hidden(ids, 0, cache)
+        for first in range(cached, len(ids), PROMPT_PIECE):
+            end = min(first + PROMPT_PIECE, len(ids))
+            yield end, self._hidden(ids[:end], first, cache) if whole_TD is None else whole_TD[first:end]
 
     def _starts_anew(self, cached: int, length: int) -> bool:
         """Whether a text has to be computed in one pass, because its positions depend on its length.
@@ -174,22 +208,14 @@ class TextModel:
         switch = self.config.length_switch
         return switch is not None and cached <= switch.length < length and not (cached and switch.is_gradual)
 
-    def _whole_text(self, ids: list[int], cache: KVCache) -> Tensor:
-        """Return the head's input for all tokens of a text. Their logits together might not fit into memory."""
-        self._logits(ids[:1], 0, KVCache())  # gradual frequencies stay those of the longest text until a short one
-        return self._pass(self.module.hidden, ids, 0, cache)
-
     @torch.no_grad()
     def _head(self, x_TD: Tensor) -> Tensor:
         assert self.module.head is not None
         return self.module.head.forward(x_TD)
 
-    def _logits(self, ids: list[int], first: int, cache: KVCache) -> Tensor:
-        return self._pass(self.module, ids, first, cache)
-
     @torch.no_grad()
-    def _pass(self, compute: Callable[[Tensor, KVCache], Tensor], ids: list[int], first: int, cache: KVCache) -> Tensor:
-        """Compute the tokens from `first` on; the cache has those before."""
+    def _hidden(self, ids: list[int], first: int, cache: KVCache) -> Tensor:
+        """Return the head's input for the tokens from `first` on; the cache has those before."""
         device = next(self.module.parameters()).device
         recent = torch.tensor([ids[max(0, first - 3) :]], device=device)  # the first is not used, as in training
         hooks = [
@@ -198,7 +224,7 @@ class TextModel:
         ]
         try:
             with growing_attention():
-                return compute(recent[:, first - len(ids) :], cache)[0]
+                return self.module.hidden(recent[:, first - len(ids) :], cache)[0]
         finally:
             for hook in hooks:
                 hook.remove()

@@ -52,13 +52,17 @@ class ChatTokenizer:
         """Wrap a tokenizer of any kind."""
         self.tokenizer = tokenizer
         self._subwords: SubwordTokenizer = tokenizer.as_subwords()
-        self._library: Any = self._subwords.with_special_tokens()
         self.special_tokens = self._subwords.special_tokens
         self.has_own_template = bool(self._subwords.settings.get("chat_template"))
         self.is_chat = self.has_own_template
         self._given_separator: int | None = None
         start = self._subwords.settings.get(DOCUMENT_START)
         self.document_start = start if isinstance(start, int) and start >= 0 else None
+
+    @cached_property
+    def _library(self) -> Any:
+        """Parsing takes up to a second, which a user of the template alone is spared."""
+        return self._subwords.with_special_tokens()
 
     def of_model(self, model: ModelConfig, *, is_chat: bool) -> ChatTokenizer:
         """Return the tokenizer with which texts begin and end as they did in this model's training."""

@@ -39,7 +39,7 @@ from orchestrator.data.tokens.preparation import (
     held_out_identities,
 )
 from orchestrator.data.tokens.repeats import REPEAT
-from orchestrator.data.tokens.tokenizer import ByteTokenizer, Tokenizer, restore
+from orchestrator.data.tokens.tokenizer import ByteTokenizer, Tokenizer, fingerprint_of, restore
 
 log = logging.getLogger(__name__)
 _FORMAT = "11"
@@ -82,7 +82,8 @@ class Tokenised:
     @property
     def tokenizer_hash(self) -> str:
         """The fingerprint of the tokenizer."""
-        return self.tokenizer.fingerprint
+        dumped = self.record.tokenizer  # parsing it would take far longer
+        return fingerprint_of(dumped) if dumped else ByteTokenizer.fingerprint
 
 
 def open_tokenised(config: DataConfig, on_build: Callable[[], None] = lambda: None) -> Tokenised:

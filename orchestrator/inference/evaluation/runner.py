@@ -25,8 +25,11 @@ from orchestrator.inference.evaluation.grants import read_grant
 from orchestrator.inference.evaluation.subjects import Advance, Subject
 from orchestrator.inference.evaluation.targets import Target, local_target, run_target
 from orchestrator.telemetry.page.html import render_page
+from sharding.zero.heap import keep_heap
 
 OWN = "The model"
+KEPT_HEAP_BYTES = 256 << 20
+"""If each layer's activations returned to the system, page faults would take a tenth of a CPU's time."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +63,7 @@ def run_evaluation(options: EvalOptions, console: Console) -> int:
     _check(options)
     for sentence in upload_warnings(("--file", file) for file in options.file):
         sys.stderr.write(f"tessera: warning: {sentence}\n")
+    keep_heap(KEPT_HEAP_BYTES)
     where = {"device": options.device, "dtype": options.dtype}
     with contextlib.ExitStack() as stack:
         if options.run is None:

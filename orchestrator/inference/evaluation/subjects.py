@@ -66,11 +66,14 @@ class LocalSubject:
 
     def score(self, texts: Sequence[Text], advance: Advance) -> list[list[Score]]:
         """See `Subject`."""
+        from orchestrator.artifacts.export.generation import ScoredText  # a run is evaluated without torch
+
         found = []
+        earlier = ScoredText()
         for text in texts:
             if max(text.ids) >= self.model.config.vocab_size:
                 raise ValueError(f"The text has the token {max(text.ids)}, which the model does not know.")
-            found.append(self.model.scores(text.ids, text.score_from))
+            found.append(self.model.scores(text.ids, text.score_from, earlier))
             advance()
         return found
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from orchestrator.artifacts.export import generation
 from orchestrator.artifacts.export.generation import load_pretrained
 from orchestrator.cli.main import main
 from orchestrator.inference.evaluation.harness import HarnessModel
-from orchestrator.inference.evaluation.subjects import LocalSubject
+from orchestrator.inference.evaluation.subjects import LocalSubject, Text
 from orchestrator.inference.serving.served_config import served_config
 from orchestrator.run.preparation.pretrained_start import switch_lines
 from sharding.generic.library import UnfitModelError
@@ -124,3 +125,28 @@ def test_the_check_before_a_run_finds_a_switch_that_is_not_known(monkeypatch):
     config = json.loads(tiny_config("phi3", num_hidden_layers=2, **LONG_ROPE).to_json_string())
     with pytest.raises(UnfitModelError, match="change with the length"):
         Comparison(tiny_copy(config, 0)).behaviour()
+
+
+@pytest.mark.parametrize(("family", "is_shared"), [("llama", True), ("phi3", False)])
+def test_choices_share_their_question_and_only_scored_tokens_get_logits(family, is_shared, monkeypatch):
+    for name, size in (("PROMPT_PIECE", 16), ("HEAD_ROWS", 7), ("SOFTMAX_ROWS", 3)):
+        monkeypatch.setattr(generation, name, size)
+    source = written(family)
+    model = load_pretrained(source)
+    question = IDS[:40]
+    choices = [Text([*question, *choice], 40) for choice in ([5, 6, 7], [8], [5, 9])]
+    texts = [*choices, Text([*question[:30], 3, 4, 5], 32), Text(question, 1), Text(IDS[1:9], 4)]
+    rows = Counter()
+    for name in ("embedding", "head"):
+        layer = getattr(model.module, name)
+
+        def counted(x, name=name, forward=layer.forward):
+            rows[name] += x.shape[1] if name == "embedding" else len(x)
+            return forward(x)
+
+        monkeypatch.setattr(layer, "forward", counted)
+    for text, scores in zip(texts, LocalSubject(model).score(texts, lambda: None), strict=True):
+        wanted = logprobs(source, text.ids)[text.score_from - 1 :]
+        assert [one.logprob for one in scores] == pytest.approx(wanted.tolist(), abs=1e-4)
+    assert rows["head"] == sum(len(text.ids) - text.score_from for text in texts)
+    assert rows["embedding"] == sum(len(text.ids) - 1 for text in texts) - is_shared * (39 + 39 + 30)
