@@ -1,5 +1,6 @@
 """The `tessera` command, also as `python -m orchestrator`."""
 
+import atexit
 import gc
 import os
 import signal
@@ -24,6 +25,7 @@ def main() -> int:
     if sys.argv[1:2] == ["slurm"]:  # a scheduler's signal has to wait for the code that requeues the job
         signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2))
     gc.set_threshold(YOUNG_OBJECTS)
+    atexit.register(gc.freeze)  # the search for garbage at the exit would take half a second once torch is loaded
     try:
         hide_own_arguments()
         check_packages()

@@ -8,9 +8,10 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
-from sharding.local_config import LocalConfig
+if TYPE_CHECKING:
+    from sharding.local_config import LocalConfig
 
 BF16_CAPABILITY = (8, 0)
 """Older cards have no tensor cores for bf16, and emulate it."""

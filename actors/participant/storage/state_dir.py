@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from actors.interface.site import Site
-from actors.interface.spec import ParticipantSpec
 from checkpoint.storage.user_folders import checked_name, user_folder
+
+if TYPE_CHECKING:
+    from actors.interface.site import Site
+    from actors.interface.spec import ParticipantSpec
 
 DOORS = "doors.txt"
 """The file beside the owner's key that marks an open run."""
@@ -85,6 +88,13 @@ def joined_folders(run_id: str) -> list[Path]:
     """
     found = joined_folder("", "").glob("*/*")
     return sorted(path for path in found if run_id in ("", path.parent.name, f"{path.parent.name}/{path.name}"))
+
+
+def has_joined() -> bool:
+    """Whether this machine has joined or hosted any run. If not, a command need not load the code of clubs."""
+    with contextlib.suppress(ValueError):  # a user without a home folder
+        return bool(joined_folders(""))
+    return False
 
 
 def kept_stores(run_id: str) -> list[Path]:

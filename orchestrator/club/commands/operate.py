@@ -7,6 +7,7 @@ import time
 
 from rich.console import Console
 
+from actors.participant.storage.state_dir import has_joined
 from orchestrator.cli.commands.stop import take_names
 from orchestrator.cli.declaring import Commands, Handler, typed_options
 
@@ -32,28 +33,32 @@ def extend(commands: Commands) -> None:
 
 
 def _stop(options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
+    if options.address or not has_joined():
+        return otherwise(options, console)
     from orchestrator.club.operate.host_stop import stop_club
 
-    code = None if options.address else stop_club(options.run, console)
+    code = stop_club(options.run, console)
     return otherwise(options, console) if code is None else code
 
 
 def _set(options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
+    if options.address or options.owner or not has_joined():
+        return otherwise(options, console)
     from orchestrator.club.operate.set_settings import ask_for_change, meant_club
     from orchestrator.run.operate.set_settings import check_without_run
 
-    if options.address or options.owner or (club := meant_club(options.run)) is None:
+    if (club := meant_club(options.run)) is None:
         return otherwise(options, console)
     check_without_run(options.set)
     return ask_for_change(club, options.set, console, asks=not options.yes)
 
 
 def _revoke(options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
+    if options.address or options.owner or not has_joined():
+        return otherwise(options, console)
     from orchestrator.club.operate.host_tickets import revoke_in_club
 
-    if not (options.address or options.owner) and revoke_in_club(options.run, options.names, console):
-        return 0
-    return otherwise(options, console)
+    return 0 if revoke_in_club(options.run, options.names, console) else otherwise(options, console)
 
 
 def _require_names_or_for_good(options: argparse.Namespace, rest: list[str]) -> list[str]:
@@ -73,6 +78,8 @@ def _leave(options: argparse.Namespace, console: Console, otherwise: Handler) ->
 
 
 def _ticket(options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
+    if not (options.renew or has_joined()):
+        return otherwise(options, console)
     from orchestrator.club.operate.host_tickets import print_club_tickets
     from orchestrator.run.operate.ticket import TicketOptions
 

@@ -51,10 +51,10 @@ def extend(commands: Commands) -> None:
 
 
 def _approve(options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
-    from orchestrator.club.operate import trustee_actions
-
     if options.key or options.allow_unproven:  # those are for an export
         return otherwise(options, console)
+    from orchestrator.club.operate import trustee_actions
+
     code = trustee_actions.approve(options.club, options.request, options.name, options.stage, console)
     return otherwise(options, console) if code is None else code
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import argparse
+from functools import partial
 
 from rich.console import Console
 
+from actors.participant.storage.state_dir import has_joined
 from orchestrator.cli.completion import (
     complete_run,
     complete_with,
 )
-from orchestrator.cli.declaring import Commands, Group, Handler
+from orchestrator.cli.declaring import Commands, Group, Handler, Wrapper
 from orchestrator.cli.shared_flags import (
     RUN_HELP,
     above_zero,
@@ -40,7 +42,13 @@ def extend(commands: Commands) -> None:
         if name in commands:  # some are of another extension
             text = f"of a club's model (default: {default})"
             commands[name].add_argument("--version", type=above_zero(int), default=0, metavar="N", help=text)
-            commands.wrap(name, wrapper)
+            commands.wrap(name, partial(_if_club_is_meant, wrapper))
+
+
+def _if_club_is_meant(wrapper: Wrapper, options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
+    if options.version or has_joined():
+        return wrapper(options, console, otherwise)
+    return otherwise(options, console)
 
 
 def _versions(options: argparse.Namespace, console: Console) -> int:

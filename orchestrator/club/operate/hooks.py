@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import yaml
 from rich.console import Console
 
-from actors.interface.status import MeshStatus
-from actors.participant.storage.state_dir import joined_folders
-from orchestrator.artifacts.shares.division import VersionData
+from actors.participant.storage.state_dir import has_joined, joined_folders
 from orchestrator.artifacts.trustee.members import store_named
-from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.config.run_config import RunConfig
 
 if TYPE_CHECKING:
+    from actors.interface.status import MeshStatus
+    from orchestrator.artifacts.shares.division import VersionData
+    from orchestrator.club.folder.club_folder import ClubFolder
+    from orchestrator.config.run_config import RunConfig
     from orchestrator.run.doctor.finding import Finding
     from orchestrator.run.operate.ticket import TicketTerms
 
@@ -52,15 +52,25 @@ def show_stored_status(run_id: str, via: str, *, as_json: bool, watch: bool, con
 
 def doctor_findings(config: RunConfig) -> Iterable[Finding]:
     """Return whether the other members of this machine's clubs can reach it."""
+    if not has_joined():
+        return ()
     from orchestrator.club.reachability import check_clubs
 
     return check_clubs(config)
 
 
+def _clubs() -> list[ClubFolder]:
+    if not has_joined():
+        return []
+    from orchestrator.club.folder.club_folder import ClubFolder
+
+    return ClubFolder.all()
+
+
 def founder_of(checkpoints: str) -> str | None:
     """Return the first host of the club that keeps these checkpoints on this machine."""
     with contextlib.suppress(ValueError, OSError):  # the damaged folder of another club must not stop an export
-        for club in ClubFolder.all():
+        for club in _clubs():
             if Path(store_named(checkpoints)).is_relative_to(club.folder) and club.notice.charters:
                 return club.notice.charters[0].host
     return None
@@ -70,7 +80,7 @@ def founders_by_key() -> dict[str, str]:
     """Return the name of each club's first host, by her public key."""
     founders = {}
     with contextlib.suppress(ValueError, OSError):  # the damaged folder of another club must not stop an approval
-        for club in ClubFolder.all():
+        for club in _clubs():
             if charters := club.notice.charters:
                 founders[charters[0].owner] = charters[0].host
     return founders
@@ -78,7 +88,12 @@ def founders_by_key() -> dict[str, str]:
 
 def version_data(place: str) -> list[VersionData]:
     """Return whose data the versions of a club have learned; nothing if the place is no club. Raises ValueError."""
-    club = None if Path(place).exists() else ClubFolder.find(place)
+    if Path(place).exists() or not has_joined():
+        return []
+    from orchestrator.artifacts.shares.division import VersionData
+    from orchestrator.club.folder.club_folder import ClubFolder
+
+    club = ClubFolder.find(place)
     return (
         [VersionData(version.number, version.first_timeline, version.people) for version in club.versions()]
         if club

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import time
 
 from rich.console import Console
@@ -28,13 +27,13 @@ def extend(commands: Commands) -> None:
 
 
 def _status(options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
-    if "/" not in options.run and not os.path.exists(options.run):  # the page's modules take a second to load
-        return otherwise(options, console)
-    from orchestrator.environment.output.standard_streams import has_reader
-    from orchestrator.open_run.public_page.health import is_page, page_status
+    from orchestrator.open_run.public_page.folder import is_page
 
     if not is_page(options.run):
         return otherwise(options, console)
+    from orchestrator.environment.output.standard_streams import has_reader
+    from orchestrator.open_run.public_page.health import page_status
+
     code = page_status(options.run, console, options.json)
     with contextlib.suppress(KeyboardInterrupt):
         while options.watch and has_reader(console):
@@ -44,14 +43,16 @@ def _status(options: argparse.Namespace, console: Console, otherwise: Handler) -
 
 
 def _verify(options: argparse.Namespace, console: Console, otherwise: Handler) -> int:
-    from orchestrator.open_run.contributor.account import stored_account
-    from orchestrator.open_run.expected_owner import expected_owner
-    from orchestrator.open_run.public_page.check import is_page, verify_page
+    from orchestrator.open_run.public_page.folder import is_page
 
     if not is_page(options.run):
         if options.name or options.all or options.line:
             raise ValueError(f"--name, --all and --line are for a public page, and {options.run} is none.")
         return otherwise(options, console)
+    from orchestrator.open_run.contributor.account import stored_account
+    from orchestrator.open_run.expected_owner import expected_owner
+    from orchestrator.open_run.public_page.check import verify_page
+
     if "version" in options and options.version:
         raise ValueError("--version is for a club, and a public page has no versions. Leave it out.")
     own = None if options.all or options.name else stored_account()

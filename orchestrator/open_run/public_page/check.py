@@ -22,7 +22,7 @@ from orchestrator.artifacts.verification.convictions import Convictions
 from orchestrator.artifacts.verification.proven_run import DecisionChain, proofs_of
 from orchestrator.artifacts.verification.tables import MAX_SHOWN
 from orchestrator.environment.output.plain_names import visible
-from orchestrator.open_run.public_page.folder import INDEX, SUMMARY, UPDATED, PageFolder, page_url
+from orchestrator.open_run.public_page.folder import INDEX, SUMMARY, UPDATED, PageFolder
 from orchestrator.open_run.public_page.html import MAX_ROWS, row_cells
 from orchestrator.open_run.public_page.public_genesis import read_genesis
 from orchestrator.open_run.public_page.segments import SegmentReader, genesis_name, segment_name, start_id
@@ -61,12 +61,6 @@ class PageCheck:
     def is_verified(self, row: CheckedRow) -> bool:
         """Whether the records prove a row."""
         return not (self.problems or row.differences)
-
-
-def is_page(target: str) -> bool:
-    """Whether the argument of `tessera verify` means a public page, and no report."""
-    folder = Path(page_url(target)).expanduser()
-    return "://" in target or ((folder / SUMMARY).is_file() and not (folder / "report.json").exists())
 
 
 def check_page(url: str, is_owner: IsOwner) -> PageCheck:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+from pathlib import Path
 from urllib.parse import quote
 
 from checkpoint.format.errors import StoreError
@@ -34,6 +35,14 @@ def page_url(address: str) -> str:
     address = file_url_path(address)
     folder, name = posixpath.split(address)
     return (folder or ".") if name in (INDEX, SUMMARY) else address
+
+
+def is_page(text: str) -> bool:
+    """Whether an argument names a public page, by its URL or its folder, and no run or report."""
+    if "://" in text:
+        return True
+    folder = Path(page_url(text)).expanduser()
+    return bool(text) and (folder / SUMMARY).is_file() and not (folder / "report.json").exists()
 
 
 def upload_options(protocols: tuple[str, ...], name: str) -> dict[str, object]:

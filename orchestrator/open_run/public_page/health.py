@@ -6,28 +6,19 @@ import json
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 
 from pydantic import TypeAdapter
 from rich.console import Console
 
 from orchestrator.environment.output.plain_names import visible
 from orchestrator.environment.output.shareable import shareable
-from orchestrator.open_run.public_page.folder import SUMMARY, PageFolder, page_url
+from orchestrator.open_run.public_page.folder import SUMMARY, PageFolder
 from orchestrator.open_run.public_page.summary import NO_NEWS_S, Summary, silent_state
 from orchestrator.telemetry.format.text import count, duration
 
 HEALTHY = 0
 UNHEALTHY = 1
 UNREADABLE = 2
-
-
-def is_page(text: str) -> bool:
-    """Whether an argument names a public page, by its URL or its folder, and no run or report."""
-    if "://" in text:
-        return True
-    folder = Path(page_url(text)).expanduser()
-    return bool(text) and (folder / SUMMARY).is_file() and not (folder / "report.json").exists()
 
 
 def read_summary(url: str) -> Summary:

@@ -132,6 +132,7 @@ def test_a_request_shows_the_first_host_of_a_club_by_her_name(tessera, sealed, m
     sealed("owner", "ada", "bo", threshold=2)
     tessera("bo", "export", "sealed", "model", "--request", "asked")
     approve = "ada", "trustee", "approve", "ada", "asked"
+    monkeypatch.setattr("orchestrator.club.operate.hooks.has_joined", lambda: True)
     for who, shown in (("owner", "north"), ("cy", "owner")):  # cy hosts another club
         charter = mock.Mock(owner=tessera(who, "trustee", "key", who)[1].split()[0], host="north")
         monkeypatch.setattr(ClubFolder, "all", mock.Mock(return_value=[mock.Mock(**{"notice.charters": [charter]})]))

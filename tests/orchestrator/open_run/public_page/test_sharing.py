@@ -27,7 +27,8 @@ from orchestrator.open_run.admission.preflight import site_warnings
 from orchestrator.open_run.public_page import publisher
 from orchestrator.open_run.public_page.costs import joining_costs
 from orchestrator.open_run.public_page.credit import CreditWatch
-from orchestrator.open_run.public_page.health import is_page, page_status
+from orchestrator.open_run.public_page.folder import is_page
+from orchestrator.open_run.public_page.health import page_status
 from orchestrator.open_run.public_page.html import render_public_page
 from orchestrator.open_run.public_page.run_state import RunState, problems_of
 from orchestrator.open_run.public_page.summary import About, Evaluation
