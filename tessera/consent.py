@@ -10,6 +10,7 @@ from rich.console import Console
 
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.standard_streams import can_ask
+from orchestrator.migrations.consents import agreed_lines
 from sharding.config import ModelConfig
 from sharding.parts import UsedPart, find_part
 from sharding.sections import Sections
@@ -26,8 +27,8 @@ def check_parts(parts: Sequence[UsedPart], folder: Path, allowed: str, console: 
     """
     origins = {part: find_part(*part).origin for part in parts}
     path = folder / CONSENT
-    agreed = path.read_text().splitlines() if path.exists() else []
-    new = [part for part in parts if _line(part) not in agreed]
+    agreed = agreed_lines(path.read_text().splitlines() if path.exists() else [])
+    new = [part for part in parts if " ".join(part) not in agreed]
     if not new:
         return
     asked = [part for part in new if part.name not in map(str.strip, allowed.split(","))]
@@ -40,17 +41,12 @@ def check_parts(parts: Sequence[UsedPart], folder: Path, allowed: str, console: 
         flag = "--allow-block" if all(part.kind == "block" for part in asked) else "--allow-part"
         names = ",".join(dict.fromkeys(part.name for part in asked))
         raise ConfigError(f"{what} To let that code run on this machine, add {flag} {names}.")
-    path.write_text("\n".join(map(_line, parts)))
+    path.write_text("\n".join(map(" ".join, parts)))
 
 
 def check_consent(model: ModelConfig, folder: Path, allowed: str, console: Console) -> None:
     """Raise ValueError unless all custom parts that are layers of a model may run here."""
     check_parts(Sections(model=model).custom_parts, folder, allowed, console)
-
-
-def _line(part: UsedPart) -> str:
-    """Earlier releases wrote a block without its kind."""
-    return " ".join(part[1:] if part.kind == "block" else part)
 
 
 def _agrees(what: str, console: Console) -> bool:

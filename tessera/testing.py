@@ -165,7 +165,7 @@ def _run(
 
 def _prepared(path: str | None, layers: list[Mapping[str, Any]], arguments: list[str], follows: str = "") -> RunConfig:
     """Return the config with its parts, and without the outputs that need Ray, a port or another process."""
-    from orchestrator.artifacts.saved.continued_config import load_for
+    from orchestrator.run.preparation.continued_config import load_for
     from tessera.own_parts import prepared
 
     config = prepared(load_for("simulate", path, arguments, layers=layers, warn=_warn, follows=follows))

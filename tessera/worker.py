@@ -27,7 +27,6 @@ from rich.console import Console
 
 from actors.interface.errors import problem, reason
 from checkpoint.storage.written_paths import without_file_url
-from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.config.job_files import check_outside_job, with_upload_hint
 from orchestrator.config.loading import as_settings, given_keys, paths_in_sources
 from orchestrator.config.paths import OF_A_RUN, REPORT
@@ -37,6 +36,7 @@ from orchestrator.environment.output.standard_streams import FILE_WIDTH
 from orchestrator.run.ending.own_process import prepare_own_process
 from orchestrator.run.ending.stopping import last_checkpoint_limit_s
 from orchestrator.run.participants.names import run_name
+from orchestrator.run.preparation.continued_config import load_for
 from sharding.extensions import Hook
 from sharding.parts import PartError
 from tessera import runs

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-SIGNED_WHOLE_FORMAT = 5
-"""Its voters signed all fields of a decision at once, so its decisions are read as `signed_whole`."""
 UNSTAMPED_S = 60.0
 """A vote without a stamp is a copy if its ctime is this far from its mtime, as after `tar` or `cp -a`."""
 

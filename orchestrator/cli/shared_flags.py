@@ -48,7 +48,7 @@ def add_config_arguments(command: argparse.ArgumentParser) -> None:
 
 def read_config(command: str, options: argparse.Namespace, follows: str = "") -> RunConfig:
     """Return the config that the flags of `add_config_arguments` name. See `load_for`. Raises ConfigError."""
-    from orchestrator.artifacts.saved.continued_config import load_for
+    from orchestrator.run.preparation.continued_config import load_for
 
     return load_for(command, options.config, options.set, offline=options.dry_run, follows=follows)
 

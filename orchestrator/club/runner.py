@@ -15,7 +15,8 @@ from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.host_record import FILE, Training
 from orchestrator.club.folder.lab_seats import with_seat_devices
 from orchestrator.club.folder.remembered import OF_A_LAB
-from orchestrator.club.folder.stored_state import approve_last_hosted, standing_of
+from orchestrator.club.folder.stored_state import standing_of
+from orchestrator.club.formats.approval_files import approve_last_hosted
 from orchestrator.club.formats.notice import is_signed_by
 from orchestrator.club.guest import GuestCommand
 from orchestrator.club.host import HostCommand, HostOptions, replace_command

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 
 from pydantic_core import to_jsonable_python
 
+from checkpoint.storage.urls import local_path
 from orchestrator.config.resolution import values_by_key
 from orchestrator.config.run_config import RunConfig
 from orchestrator.config.settings import resolved_keys
 
+OF_THE_TRAINING = ("model.", "optimizer.", "train.", "codec.", "averaging.", "data.")
+INHERITED = (
+    *OF_THE_TRAINING,
+    *("layout.", "local.", "consensus.", "shares.", "public.", "mesh.profile"),
+    *("checkpoint.interval", "checkpoint.keep_", "checkpoint.trustee_timeout_s"),
+    *("telemetry.prompts", "telemetry.wandb_project"),
+)
+"""The other settings say where a command runs, whom it calls, which code it runs, or which faults it tries."""
+OF_A_MACHINE = ("data.cache", "data.urls_only", "local.offload_dir", "layout.majority_cuts")
 _MODEL = ("model.", "data.tokenizer", "layout.layers_per_stage")
 _SOURCE = tuple(f"data.{name}" for name in ("source", "mix", "encoding", "format", "splits", "id_type"))
 _RANKS = ("local.tensor_shares", "local.sequence_parallel")
@@ -70,3 +81,12 @@ def without_outdated(stored: Mapping[str, Any], changed: Collection[str]) -> dic
     """Return stored settings without those that belong to a value which the user has changed."""
     outdated = tuple(start for key in changed for start in BELONG_TO.get(key, ()))
     return {key: value for key, value in stored.items() if not key.startswith(outdated)}
+
+
+def last_names(value: Any) -> Any:
+    """Return a setting's value with only the last name of each path, so that it stays equal when files move."""
+    if isinstance(value, list):
+        return [last_names(one) for one in value]
+    if isinstance(value, Mapping):
+        return {name: last_names(one) for name, one in value.items()}
+    return Path(value).name if isinstance(value, str) and local_path(value) is not None else value

@@ -1,7 +1,8 @@
-"""Reads the conversations of a member's page in formats 1 and 2."""
+"""Reads the conversations of a member's page in formats 1 and 2, and finds those of release 0.6.0."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 _FORMAT_2 = "tessera.conversation/2"
@@ -14,6 +15,14 @@ def current_conversation(values: dict[str, Any]) -> dict[str, Any]:
     if values.get("format", _FORMAT_2) != _FORMAT_2:
         return values
     return values | {"format": "tessera.conversation/3", "exchanges": list(map(_exchange, values["exchanges"]))}
+
+
+def move_named_conversations(named: Path, own: Path, since: float) -> None:
+    """Move to a key's own folder what 0.6.0 has stored under its name. Files before `since` are an earlier key's."""
+    for path in named.glob("*.json"):
+        if path.stat().st_mtime >= since and not (own / path.name).exists():
+            own.mkdir(mode=0o700, exist_ok=True)
+            path.rename(own / path.name)
 
 
 def _exchange(values: dict[str, Any]) -> dict[str, Any]:

@@ -12,8 +12,8 @@ import tessera
 from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Owner
 from checkpoint.format.manifest import parse_manifest
-from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.run.local.orphans import command_settings
+from orchestrator.run.preparation.continued_config import load_for
 from tessera import ConfigError, StopRun
 from tessera.testing import simulate
 

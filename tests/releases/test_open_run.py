@@ -15,7 +15,6 @@ from actors.messaging.gossip_driver import read_saved
 from actors.participant.decision_history import DecisionHistory
 from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Identity, Owner
-from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.cli.main import main
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.open_run.admission.client import DoorClient
@@ -27,6 +26,7 @@ from orchestrator.open_run.public_page.summary import Summary
 from orchestrator.open_run.public_page.writer import PageWriter
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.specs import initial_specs
+from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.ledger.ledger_file import read_ledger
 from sharding.plan.steering import History

@@ -9,13 +9,13 @@ import pytest
 import yaml
 
 from checkpoint.format.manifest import parse_manifest
-from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import asked_settings, settings_hash
 from orchestrator.club.host_config import host_config
 from orchestrator.config.loading import as_yaml
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.run.checkpoints.store_choice import with_store
+from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.resolve import resolve_config
 from tessera.testing import simulate
 from tests.orchestrator.club.homes import Homes, prepared

@@ -27,7 +27,6 @@ from checkpoint.format.manifest import parse_manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_dict, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
@@ -40,6 +39,7 @@ from orchestrator.run.joining.ticket_config import joining_config, prepare
 from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.participants.specs import initial_specs
+from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.resolve import resolve_config
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.ledger.ledger_file import read_ledger

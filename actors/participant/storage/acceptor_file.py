@@ -28,6 +28,7 @@ from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.decision import NO_ROSTER, Decision, restored, thinned
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import Roster, RosterChange
+from actors.steps.migrations import whole_decisions
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, Converter, converter_for
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder
@@ -210,14 +211,14 @@ class AcceptorFile:
                 return None
             if (found := plain.get("format", 1)) > FORMAT:
                 raise AcceptorNewerError(f"a later release of Tessera has written {path}. Install that one again")
-            if found not in (FORMAT, vote_files.SIGNED_WHOLE_FORMAT):
+            if found not in (FORMAT, whole_decisions.VOTE_FORMAT):
                 raise AcceptorLostError(f"{path} has format {found}, and this Tessera reads format {FORMAT}")
             if (stamp := self._stamp) is not None and path == self._path:
                 is_in_place = stamp.is_in_place(digest) if plain.get("stamped") else vote_files.looks_in_place(path)
                 self.is_copy = not is_in_place
             value = converter.unpack(plain.get("state"), Budget(sys.maxsize))
-            if found == vote_files.SIGNED_WHOLE_FORMAT:
-                return _with_decisions(value, lambda one: replace(one, signed_whole=True))
+            if found == whole_decisions.VOTE_FORMAT:
+                return _with_decisions(value, whole_decisions.marked_whole)
             return _with_decisions(value, lambda one: self._restored(one, rosters))
         except OSError as error:
             raise AcceptorLostError(f"{path} cannot be read: {error}") from None

@@ -159,8 +159,7 @@ class Decision:
     thin: Thin | None = field(default=None, metadata=ADDED)
     """What stands for the fields that grow; only in a head. No part of the protocol acts on one."""
     signed_whole: bool = field(default=False, metadata=ADDED)
-    """Whether the decision was read from a file of a release whose voters signed all fields at once. It always travels
-    whole."""
+    """Whether its voters have signed all fields at once; see `steps/migrations/whole_decisions.py`."""
     level: int = field(default=FIRST_LEVEL, metadata=ADDED)
     """This and the next field are signed, and have no effect; see `actors.migrations.levels`."""
     level_order: LevelOrder | None = field(default=None, metadata=ADDED)

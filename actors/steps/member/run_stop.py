@@ -88,11 +88,10 @@ class RunStop(Part):
         self._spread(Stopping(slot, self._reason, save=self._saved_in == slot >= 0))
 
     def _spread(self, word: Stopping) -> None:
-        """Tell all, also those that wait for a vote. One that has not said whether it has a store may be too old."""
+        """Tell all, also those that wait for a vote."""
         context = self._context
         for peer in sorted(context.peers.reachable):
-            understands = peer == context.me.peer_id or peer in context.peers.stores
-            context.send(peer, word if understands else DecisionRequest(word.slot))
+            context.send(peer, word)
 
     @on_message(Stopping)
     def stopping(self, peer: str, message: Stopping) -> None:

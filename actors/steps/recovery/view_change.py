@@ -18,6 +18,7 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.planned_route import MOST_STAGE_SEATS
+from actors.steps.migrations.committees import lacks_committee
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.recovery.rebalance import due_move, founder_move, may_serve, patience_s, stage_founders, successor
@@ -40,13 +41,7 @@ from actors.steps.shared.stage_assignment import (
 from actors.steps.shared.steering_rules import next_changes
 from actors.steps.shared.step_state import StepContext
 from actors.steps.shared.verdict import pardons_with
-from actors.steps.shared.voter_choice import (
-    fewest_voters,
-    has_reachable_quorum,
-    lacks_committee,
-    new_member,
-    with_voters,
-)
+from actors.steps.shared.voter_choice import fewest_voters, has_reachable_quorum, new_member, with_voters
 from checkpoint.format.holdings import Holdings
 from sharding.train_config import LostStagePolicy
 
@@ -341,7 +336,8 @@ def next_view(
     convicted = [peer for peer in decision.convicted if pardon is None or peer != pardon.peer]
     is_paused = idle and not member_reports.origins()  # a mix that nobody can read must not be final
     changes = next_changes(context) if between_rounds or is_paused else decision.changes
-    if is_same and changes == decision.changes and not (evidence or pardon or lacks_committee(context)):
+    needs_committee = lacks_committee(context.view, context.setup.committee_size)
+    if is_same and changes == decision.changes and not (evidence or pardon or needs_committee):
         return ViewChange(None, denied=denied)
     averages = decision.averages
     holders = decision.holders

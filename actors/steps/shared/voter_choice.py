@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter, choose_committee, seats
+from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter, choose_committee
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
+from actors.steps.migrations.committees import is_proposal_without_committee, lacks_committee
 from actors.steps.shared.step_state import StepContext
 
 
@@ -17,12 +18,6 @@ def new_member(context: StepContext, peer: str, join: AdmissionRequest) -> Voter
 
 def _since(context: StepContext) -> int:
     return context.view.number + 1 if context.view.committee and context.view.number > 0 else 0
-
-
-def lacks_committee(context: StepContext) -> bool:
-    """Whether too many members vote: their acceptor states are those of a release without committees."""
-    view = context.view
-    return not view.committee and len(view.members) > seats(context.setup.committee_size, view.liars)
 
 
 def fewest_voters(context: StepContext) -> int:
@@ -53,7 +48,7 @@ def with_voters(context: StepContext, draft: Decision) -> Decision:
 
 def _committee(context: StepContext, decision: Decision) -> tuple[str, ...]:
     view = context.view
-    is_settled = view.number > 0 and not lacks_committee(context)
+    is_settled = view.number > 0 and not lacks_committee(view, context.setup.committee_size)
     if decision.record is not None or (is_settled and decision.members == view.members):
         return view.committee
     stay = set(decision.members) if view.number > 0 else set()
@@ -79,7 +74,7 @@ def voters_error(context: StepContext, decision: Decision) -> str:
         return "it changes the reserved stages"
     if decision.reserved and decision.contributors.issuperset(decision.view.peers):
         return "it has no member that may vote"
-    is_of_earlier_release = lacks_committee(context) and view.number > 0 and not decision.committee
+    is_of_earlier_release = is_proposal_without_committee(view, context.setup.committee_size, decision)
     if not is_of_earlier_release and decision.committee != _committee(context, decision):
         return "its committee is not the one that the rule chooses"
     leaders = decision.committee if decision.committee and not decision.liars else ("",)

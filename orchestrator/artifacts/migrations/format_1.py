@@ -6,6 +6,8 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.migrations.version_1 import VERSION
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY, DataConfig
@@ -23,8 +25,25 @@ _computed: dict[tuple[str, str], str] = {}
 """Today's hashes of corpus and tokenizer -> the old one, which costs a pass over the corpus."""
 
 
-def with_meant_settings(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+def has_opaque_fingerprint(manifest: Manifest) -> bool:
+    """Whether its fingerprint is a single hash, which cannot say whether tokens, samples or validation differ."""
+    return manifest.version == VERSION
+
+
+def keeps_position_in_any_corpus(manifest: Manifest) -> bool:
+    """Whether a resume with other data goes on at the same sample, so that sites without the corpus agree on it."""
+    return manifest.version == VERSION
+
+
+def is_never_deleted(manifest: Manifest) -> bool:
+    """Whether retention spares it, because the release that wrote it can read no later checkpoint."""
+    return manifest.version == VERSION
+
+
+def with_meant_settings(manifest: Manifest, stored: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
     """Return the sections of its config with today's names, and with what that release had no setting for."""
+    if manifest.version != VERSION:
+        return stored
     settings = with_new_names(stored) | {"codec": {"name": "dense"}}
     if settings.get("data", {}).get("tokenizer") == "bytes":
         settings["data"]["tokenizer_hash"] = "bytes"
@@ -42,8 +61,10 @@ def is_given_fingerprint(config: RunConfig, expected: str) -> bool:
     return is_given and has_fingerprint(config.data, config.train.seq_len, expected)
 
 
-def check_trained_tokenizer(config: RunConfig, saved: Mapping[str, Any]) -> None:
+def check_trained_tokenizer(manifest: Manifest, config: RunConfig, saved: Mapping[str, Any]) -> None:
     """Raise ConfigError unless `bpe` gives the vocabulary that it gave the run whose `data` section is `saved`."""
+    if manifest.version != VERSION or not config.data.fingerprint:  # later formats store the tokenizer's hash
+        return
     data = config.data
     seq_len = config.train.seq_len
     if not saved.get("tokenizer") == data.tokenizer == "bpe" or not (fingerprint := saved.get("fingerprint")):

@@ -19,6 +19,7 @@ from orchestrator.artifacts.migrations.invitations import has_earlier_invitation
 from orchestrator.artifacts.saved.saved_tokenizer import advice
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.settings import config_fields
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import has_other_ids, has_same_samples, has_same_tokens, holds_out
@@ -120,9 +121,14 @@ def saved_settings(manifest: Manifest) -> Settings:
     found = copy.deepcopy(_parsed(manifest.config))
     sections = found if isinstance(found, dict) else {}
     stored = {str(name): values for name, values in sections.items() if isinstance(values, dict)}
-    if manifest.version == 1 and stored:
-        stored = format_1.with_meant_settings(stored)
-    return completed_sections(stored) if stored else {}
+    return completed_sections(format_1.with_meant_settings(manifest, stored)) if stored else {}
+
+
+def saved_values(manifest: Manifest) -> dict[str, Any]:
+    """Return the settings of a checkpoint that this release still has, by key."""
+    saved = saved_settings(manifest)
+    found = {f"{section}.{name}": value for section, values in saved.items() for name, value in values.items()}
+    return {key: value for key, value in found.items() if key in config_fields()}
 
 
 @lru_cache(maxsize=16)
@@ -144,7 +150,7 @@ def is_same_corpus(manifest: Manifest, config: RunConfig) -> bool:
     now = config.data.fingerprint
     if not before or not now or before == now:
         return True
-    if manifest.version == 1:
+    if format_1.has_opaque_fingerprint(manifest):
         return format_1.has_fingerprint(config.data, config.train.seq_len, str(before))
     return has_same_samples(str(before), now) and not _has_other_tokens(manifest, config)
 
@@ -162,7 +168,11 @@ def has_same_training_samples(manifest: Manifest, config: RunConfig) -> bool:
 
 def has_other_validation(manifest: Manifest, config: RunConfig) -> bool:
     """Whether data that are not those of the checkpoint's run differ from them only in `data.validation`."""
-    if manifest.version == 1 or _has_other_tokens(manifest, config) or has_earlier_invitation(config):
+    if (
+        format_1.has_opaque_fingerprint(manifest)
+        or _has_other_tokens(manifest, config)
+        or has_earlier_invitation(config)
+    ):
         return False
     saved = saved_settings(manifest)
     if not saved or saved["train"]["objective"] != config.train.objective:
@@ -212,11 +222,8 @@ def with_saved_rows(manifest: Manifest, train: TrainConfig) -> TrainConfig:
 
 
 def next_sample(manifest: Manifest, config: RunConfig) -> int:
-    """Return the number of the first sample that was not trained on before the checkpoint; 0 in another corpus.
-
-    With format 1 it is the same number in any corpus, as in its release, so sites without the corpus agree on it.
-    """
-    if manifest.version > 1 and not has_same_training_samples(manifest, config):
+    """Return the number of the first sample that was not trained on before the checkpoint; 0 in another corpus."""
+    if not (format_1.keeps_position_in_any_corpus(manifest) or has_same_training_samples(manifest, config)):
         return 0
     samples = manifest.data_position.get("samples")
     if isinstance(samples, int):
@@ -256,8 +263,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
             f"checkpoint.resume: the block {config.model.block!r} has other parameters than in checkpoint "
             f"{manifest.id.folder}, which has model.block_options={before['model']['block_options']}."
         )
-    if manifest.version == 1 and config.data.fingerprint:
-        format_1.check_trained_tokenizer(config, before.get("data", {}))
+    format_1.check_trained_tokenizer(manifest, config, before.get("data", {}))
     for section in ("model", "optimizer", "train", "layout", "codec", "averaging"):
         for key, old in before.get(section, {}).items():
             new = now[section].get(key, old)
@@ -325,7 +331,7 @@ def _rates(manifest: Manifest, before: Settings, config: RunConfig) -> str:
 def _has_other_tokens(manifest: Manifest, config: RunConfig) -> bool:
     before = str(manifest.data_position.get("fingerprint", ""))
     now = config.data.fingerprint
-    if manifest.version == 1 or not (before and now):
+    if format_1.has_opaque_fingerprint(manifest) or not (before and now):
         return False
     has_other_files = has_other_ids(before, now, config.data.tokenizer_hash) and not has_earlier_invitation(config)
     return has_other_files or not has_same_tokens(before, now)

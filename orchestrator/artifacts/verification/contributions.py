@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
+from actors.steps.migrations.whole_decisions import may_have_own_receipts
 from orchestrator.artifacts.verification.proven_run import ProvenRun
 from orchestrator.telemetry.ledger.genesis import Genesis
 from sharding.config import ModelConfig
@@ -97,7 +98,9 @@ def _confirmed(
     slot = decision.slot
     receipts = {members[number].peer_id: one for number, one in decision.receipts.items() if 0 <= number < len(members)}
     flows = decision.record is not None and decision.record.flows
-    signers = set() if decision.signed_whole else run.proofs.signers(slot, work, stages, receipts, flows=flows)
+    signers = (
+        run.proofs.signers(slot, work, stages, receipts, flows=flows) if may_have_own_receipts(decision) else set()
+    )
     others = [peer for peer in work if peer in receipts and peer not in signers]
     of_all = {peer for peer in others if run.proofs.is_receipt(slot, work, peer, receipts[peer])}  # earlier releases
     signers |= of_all

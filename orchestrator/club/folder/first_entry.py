@@ -1,7 +1,7 @@
 """Reads a club that has no log yet, and derives the log's first entry from its files.
 
 That is a club in its first minute, which has only the notice of its founding, or a club that was founded before there
-were logs; `club/migrations/` lists the files that such a club may have.
+were logs; `club/migrations/` reads the files that only such a club has.
 Members with the same files derive the same entry, so their signatures add up.
 """
 
@@ -16,7 +16,6 @@ from actors.participant.storage.state_dir import NOTICE
 from actors.participant.stored_proofs import StoredProof, view_prefix
 from actors.steps.shared.stage_assignment import group_of
 from checkpoint.admissions import Admissions, spans_of
-from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holdings
 from checkpoint.migrations.charters import signed_charters
 from checkpoint.sealing import mailbox
@@ -25,12 +24,13 @@ from checkpoint.storage.holding_marks import from_marks, stored_marks
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from orchestrator.club.formats.charters import trustee_name, with_charter
+from orchestrator.club.formats.charters import trustee_name
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log import changes as log
 from orchestrator.club.log.changes import Intention, Model
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.migrations.contributions import contributed_files
+from orchestrator.club.migrations.seats import approved_machines, unlisted_founders, within_share
 
 
 def voted_machines(store: Store, run_id: str) -> dict[str, tuple[str, str]]:
@@ -90,8 +90,7 @@ class EarlierClub:
         """Whether too few of the first trustees are members. A config may name the keys of other people."""
         first = self.charters[0]
         names = [*(one.name for one in first.seats), *(one.name for one in self._notice.founders)]
-        if not first.seats:  # version 0.5.0 has no list of its founders, and one who was off is in no later notice
-            names += [name for name, _ in self._machines.values()]
+        names += unlisted_founders(first, lambda: (name for name, _ in self._machines.values()))
         people = {one.lower() for name in names for one in (name, FURTHER_MACHINE.sub("", name))}
         members = [one for one in first.trustees if trustee_name([first], one).lower() in people]
         return len(members) < first.quorum and not chain_rank(self.charters)[1]
@@ -108,9 +107,7 @@ class EarlierClub:
 
     @cached_property
     def _admissions(self) -> Admissions:
-        admissions = Admissions(with_charter(CheckpointConfig(), self.charters))
-        admissions.read_approvals(self._store)
-        return admissions
+        return approved_machines(self._store, self.charters)
 
     def _seats(self) -> list[Seat]:
         """Return those of the charter, and of the machines that approvals or the host have admitted since."""
@@ -121,8 +118,6 @@ class EarlierClub:
         for key, (name, person) in self._machines.items():
             seat = seats.get(key) or Seat(name, person, key, ())
             layers = seat.layers | (self._admissions.layers(key) if charter.admission == "trustees" else held.of(key))
-            if not model.allows(layers):  # version 0.6.0 has added up the approvals of different trustees
-                layers &= held.of(key)
-            if layers:
+            if layers := within_share(layers, held.of(key), model):
                 seats[key] = replace(seat, spans=spans_of(layers))
         return sorted(seats.values())

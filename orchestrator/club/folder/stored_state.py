@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -23,18 +22,16 @@ from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.club.folder.host_record import FILE as HOST_RECORD
-from orchestrator.club.formats.approval import Terms, terms_of, unapproved_keys
+from orchestrator.club.formats.approval import unapproved_keys
+from orchestrator.club.formats.approval_files import approved_terms, is_confirmed
 from orchestrator.club.formats.charters import install_succession
-from orchestrator.club.formats.notice import Notice, store_notice, stored_notice
+from orchestrator.club.formats.notice import Notice, store_notice
 from orchestrator.club.formats.versions import Phase, Version, VersionState
 from orchestrator.club.log.head import stored_head
+from orchestrator.club.migrations.approvals import migrate_approval
 
 FINISHED = "finished.notice"
 """The file in a member's folder with the number of the notice whose training run this machine has seen to its end."""
-CONFIRMED = "confirmed.charter"
-"""The file in a founder's folder with the hash of the first charter, once its person has confirmed it."""
-APPROVED = "approved.json"
-"""The file in a lab's folder with the terms of the run that it has approved last."""
 GIVEN_UP = "given-up.notice"
 """The file in the host's folder with the number of the notice whose run has not begun, because a founder has gone."""
 RESTORED = "restored.lock"
@@ -174,64 +171,6 @@ def is_unconfirmed(folder: Path, notice: Notice) -> bool:
     if not needs_consent or all(one.name != folder.name for one in notice.founders[1:]):
         return False
     return not is_confirmed(folder, charter)
-
-
-def is_confirmed(folder: Path, charter: Charter) -> bool:
-    """Whether this machine's person has confirmed a first charter."""
-    mark = folder / CONFIRMED
-    return mark.exists() and mark.read_bytes() == charter.digest.encode()
-
-
-def mark_confirmed(folder: Path, charter: Charter) -> None:
-    """Store that this machine's person has confirmed a first charter. Raises OSError."""
-    with atomic_write(folder / CONFIRMED) as file:
-        file.write(charter.digest.encode())
-
-
-def approved_terms(folder: Path) -> Terms | None:
-    """Return what a lab has approved last; None for a member who has only confirmed founders, or nothing."""
-    try:
-        terms = json.loads((folder / APPROVED).read_bytes())
-    except FileNotFoundError:
-        return None
-    except ValueError:
-        terms = None
-    return terms if isinstance(terms, dict) else {}  # a damaged file approves nothing, so the lab is asked again
-
-
-def mark_approved(folder: Path, notice: Notice) -> None:
-    """Store that this machine's person has agreed to the run of a notice. Raises OSError."""
-    if notice.is_founded_in_advance or (folder / APPROVED).exists():
-        _store_terms(folder, notice)
-    mark_confirmed(folder, notice.charters[0])
-
-
-def approve_last_hosted(folder: Path, charters: tuple[Charter, ...]) -> None:
-    """Let a lab that is no longer the host be asked, as the others are, about all but its own last run.
-
-    Raises OSError, ConfigError.
-    """
-    stored = stored_notice(folder, (folder / folder.name / "ca.pem").read_bytes())
-    if stored is not None and stored.labs is not None and not (folder / APPROVED).exists():
-        _store_terms(folder, replace(stored, charters=charters))
-
-
-def _store_terms(folder: Path, notice: Notice) -> None:
-    with atomic_write(folder / APPROVED) as file:
-        file.write(json.dumps(terms_of(notice), indent=1).encode())
-
-
-def migrate_approval(folder: Path) -> None:
-    """Store the terms of a founding that release 0.11.0 has approved. Raises OSError, ConfigError.
-
-    That release has noted only the charter, so this has to happen before another founding replaces the stored one.
-    """
-    authority = folder / folder.name / "ca.pem"
-    if (folder / APPROVED).exists() or not ((folder / CONFIRMED).exists() and authority.exists()):
-        return
-    stored = stored_notice(folder, authority.read_bytes())
-    if stored is not None and stored.is_founded_in_advance and is_confirmed(folder, stored.charters[0]):
-        mark_approved(folder, stored)
 
 
 def last_decision(participant: Path, run_id: str) -> Decision | None:

@@ -20,14 +20,9 @@ from orchestrator.club.folder.host_record import FILE, Training
 from orchestrator.club.folder.lab_seats import degrees_text
 from orchestrator.club.folder.remembered import OF_A_LAB, RememberedHost, remembered_guest
 from orchestrator.club.folder.start import printable
-from orchestrator.club.folder.stored_state import (
-    approved_terms,
-    keep_notice,
-    mark_approved,
-    migrate_approval,
-    standing_of,
-)
+from orchestrator.club.folder.stored_state import keep_notice, standing_of
 from orchestrator.club.formats.approval import approval_code, approval_lines, unapproved_keys
+from orchestrator.club.formats.approval_files import approved_terms, mark_approved
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.club.founding.corpus import check_copy, check_present, names_corpus
@@ -42,6 +37,7 @@ from orchestrator.club.founding.declarations import (
 from orchestrator.club.founding.majorities import second_identity
 from orchestrator.club.founding.newcomers import Invitation
 from orchestrator.club.log.head import current_notice
+from orchestrator.club.migrations.approvals import migrate_approval
 from orchestrator.club.people.governance import Question, ask
 from orchestrator.club.succession import is_succeeded, own_ticket
 from orchestrator.club.switching.cut_text import cut_lines

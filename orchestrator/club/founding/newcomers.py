@@ -12,8 +12,9 @@ from pydantic import TypeAdapter
 from actors.participant.storage.state_dir import joined_folders
 from actors.transport.security.identity import Identity
 from orchestrator.artifacts.trustee.members import member_key
-from orchestrator.club.folder.stored_state import keep_notice, mark_approved
+from orchestrator.club.folder.stored_state import keep_notice
 from orchestrator.club.formats.approval import training_lines
+from orchestrator.club.formats.approval_files import mark_approved
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.changes import AddTrustee, Intention
 from orchestrator.club.log.head import FILE, Head, proven_head, stored_head

@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field, model_validator
 
 from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.migrations.conversations import current_conversation
+from orchestrator.migrations.conversations import current_conversation, move_named_conversations
 
 FOLDER = "chat.conversations"
 """The folder of the conversations, in a member's folder."""
@@ -144,11 +144,8 @@ class Conversations:
         return self.folder / f"{name}.json"
 
     def take_over(self, key_name: str, since: float) -> None:
-        """Move here what 0.6.0 has stored under a key's name from this time on. Older files are an earlier key's."""
-        for path in _folder_of(self.folder.parent, key_name).glob("*.json"):
-            if path.stat().st_mtime >= since and not (self.folder / path.name).exists():
-                self.folder.mkdir(mode=0o700, exist_ok=True)
-                path.rename(self.folder / path.name)
+        """Move here what was stored under a key's name from this time on."""
+        move_named_conversations(_folder_of(self.folder.parent, key_name), self.folder, since)
 
     def names(self) -> list[str]:
         """Return those of all."""

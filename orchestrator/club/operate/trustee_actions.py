@@ -12,9 +12,10 @@ from rich.console import Console
 from checkpoint.sealing.charter import Admission, Charter
 from orchestrator.artifacts.trustee.actions import plain_printer
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
-from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed
+from orchestrator.club.folder.stored_state import is_unconfirmed
 from orchestrator.club.folder.wanted_scores import standing_grant
 from orchestrator.club.formats.approval import approval_code
+from orchestrator.club.formats.approval_files import approved_terms
 from orchestrator.club.founding.joining import check_lab_corpus
 from orchestrator.club.log.changes import AllowScores, Intention
 from orchestrator.club.log.run_rules import training_timeline, why_not_allowed

@@ -29,9 +29,10 @@ from orchestrator.artifacts.trustee.sealed_run import chosen_threshold
 from orchestrator.artifacts.trustee.stored_runs import endorsement_text
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import printable
-from orchestrator.club.folder.stored_state import approved_terms, is_unconfirmed, mark_approved
+from orchestrator.club.folder.stored_state import is_unconfirmed
 from orchestrator.club.folder.wanted_scores import head_holders
 from orchestrator.club.formats.approval import approval_code, approval_lines
+from orchestrator.club.formats.approval_files import approved_terms, mark_approved
 from orchestrator.club.formats.charters import change_lines, trustee_name
 from orchestrator.club.formats.versions import VersionState
 from orchestrator.club.log import changes as log

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from orchestrator.data.lessons.lesson import Lesson
 from orchestrator.data.lessons.question_noise import QuestionNoise
 from orchestrator.data.lessons.rows import fitted, rows_of
 from orchestrator.data.lessons.similar_questions import SimilarQuestions
+from orchestrator.data.migrations.readings import as_read_earlier, earlier_lesson_fingerprint
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.rows.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.samples.conversations import (
@@ -59,7 +61,7 @@ class OpenTokens:
     train: TrainConfig
     begin: FirstSample = field(default_factory=FirstSample)
     adds_ends: bool = True
-    """Whether token ids get the ends of documents that only their index has. Releases up to 0.7.0 added none."""
+    """Whether token ids get the ends of documents that only their index has."""
 
     def __call__(self) -> CorpusTokens | MixedTokens:
         """Open the corpus, after tokenising it if it is not in this machine's cache. Raises DataError."""
@@ -70,19 +72,12 @@ class OpenTokens:
         tokens = self._open(on_build)
         if self.data.fingerprint in ("", tokens.fingerprint):
             return tokens
-        stored = self.as_stored(self.data.fingerprint, on_build)
-        return tokens if stored is None else stored
+        earlier = as_read_earlier(self.data, self.train, self.data.fingerprint, partial(self.read_as, on_build))
+        return tokens if earlier is None else earlier
 
-    def as_stored(self, fingerprint: str, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens | None:
-        """Return the data as an earlier release has read or hashed them, if that gives this fingerprint."""
-        if self.train.teaches and self.data.validation:
-            tokens = replace(self, data=replace(self.data, fingerprint=fingerprint))._open(on_build)
-            return tokens if tokens.fingerprint == fingerprint else None
-        if gets_added_ends(self.data):
-            with suppress(DataError):  # they may be too few then
-                tokens = replace(self, adds_ends=False)._open(on_build)
-                return tokens if tokens.fingerprint == fingerprint else None
-        return None
+    def read_as(self, on_build: Callable[[], None], data: DataConfig, adds_ends: bool) -> CorpusTokens | MixedTokens:
+        """Open the corpus in exactly this way, whichever fingerprint that gives. Raises DataError."""
+        return replace(self, data=data, adds_ends=adds_ends)._open(on_build)
 
     def _open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
         if self.train.teaches:
@@ -143,10 +138,11 @@ class OpenTokens:
         sets = len(sources), len(data.ordinary), bool(data.replay)
         layout = f"{sets} {train.seq_len} {data.packing}{' similar' if similar else ''}"
         hashes = [one.record.fingerprint for one in corpora]
-        named = lesson_fingerprint(hashes, layout)
-        if data.validation and named != data.fingerprint:  # releases up to 0.12.0 hashed it among the sources
+        if data.validation:
             named = with_validation(lesson_fingerprint(hashes[:-1], layout), hashes[-1])
-        return LessonTokens(parts, lesson, train, self.begin, named)
+        else:
+            named = lesson_fingerprint(hashes, layout)
+        return LessonTokens(parts, lesson, train, self.begin, earlier_lesson_fingerprint(data, hashes, layout) or named)
 
     def _next_tokens(self, on_build: Callable[[], None], held: Sequence[Passage] = ()) -> CorpusTokens | MixedTokens:
         """`held`: the text that is held out wherever a source has it."""

@@ -12,7 +12,7 @@ A block is 1,024 ids, the first id of the next block, and its audit path in the 
 with BLAKE2b, and with zeros for the leaves up to a power of two). The manifest has the root. Samples are scattered over
 all shards, so a list of hashes would be fetched for nearly each of them; with the path, a sample takes one request.
 
-The manifest of version 1 states the fingerprint of the source, and `migrations/shards_1.py` reads its blocks.
+`migrations/shards_1.py` has what differs in version 1.
 """
 
 from __future__ import annotations
@@ -42,6 +42,23 @@ Hash = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
 BLOCK_TOKENS = 1024
 """More make the paths a smaller share, which is 11 % with ids of two bytes. Fewer waste less of a short sample."""
 _HASH_BYTES = 16
+
+
+class Blocks:
+    """The blocks of one shard, which has this many tokens of its own and this root."""
+
+    tokens_each = BLOCK_TOKENS
+
+    def __init__(self, tokens: int, dtype: np.dtype[Any], root: str) -> None:
+        self.layout = block_type(tokens, dtype)
+        self._root = root
+
+    def ids(self, content: bytes, first_block: int) -> Tokens | None:
+        """See `checked_ids`."""
+        return checked_ids(content, self.layout, self._root, first_block)
+
+
+_BLOCKS: dict[int, type[Blocks | shards_1.Blocks]] = {shards_1.VERSION: shards_1.Blocks, VERSION: Blocks}
 
 
 @dataclass(frozen=True)
@@ -78,7 +95,7 @@ class Manifest:
     files: dict[str, tuple[int, Hash]]
     """Name -> size and hash of the other files."""
     notes: dict[str, dict[str, tuple[int, list[str]]]]
-    version: int = 1
+    version: int = shards_1.VERSION
 
     def dump(self) -> bytes:
         """Return the content of the file."""
@@ -88,19 +105,21 @@ class Manifest:
 
     def fingerprint(self, *, once: bool = False) -> str:
         """Return the fingerprint of the corpus; with `once`, of the corpus without copies."""
-        if self.version == 1:
-            return ((once and self.without_copies) or self.whole).fingerprint
+        counts = (once and self.without_copies) or self.whole
+        if (stated := shards_1.stated_fingerprint(self.version, counts.fingerprint)) is not None:
+            return stated
         # Notes and content change with the names and sizes of the source's files, and no sample depends on them.
         described = vars(self) | {"notes": None, "content": None}
         return manifest_fingerprint(digest(json.dumps(described, sort_keys=True, default=asdict), str(once)))
 
     def file_bytes(self, shard: int) -> int:
         """Return the size of a shard's file."""
-        tokens = self.tokens_of(shard)
-        dtype = np.dtype(self.dtype)
-        if self.version == 1:
-            return shards_1.shard_bytes(tokens, dtype)
-        return _block_count(tokens) * block_type(tokens, dtype).itemsize
+        blocks = self.blocks_of(shard)
+        return -(-self.tokens_of(shard) // blocks.tokens_each) * blocks.layout.itemsize
+
+    def blocks_of(self, shard: int) -> Blocks | shards_1.Blocks:
+        """Return what reads and checks the blocks of a shard."""
+        return _BLOCKS[self.version](self.tokens_of(shard), np.dtype(self.dtype), self.shards[shard])
 
     def tokens_of(self, shard: int) -> int:
         """Return the number of tokens of a shard, without the one that it repeats."""
@@ -112,7 +131,7 @@ def parse_manifest(content: bytes, source: str) -> Manifest:
     try:
         stored = json.loads(content)
         version = stored["version"]
-        if version in (1, VERSION) and stored["check"] == _check(stored["corpus"]):
+        if version in tuple(_BLOCKS) and stored["check"] == _check(stored["corpus"]):
             manifest = TypeAdapter(Manifest).validate_python(stored["corpus"] | {"version": version})
             if len(manifest.shards) == -(-manifest.whole.tokens // manifest.shard_tokens):
                 return manifest

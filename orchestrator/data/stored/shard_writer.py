@@ -72,6 +72,7 @@ from orchestrator.data.tokens.model_tokenizer import SENTENCEPIECE_FILE, sentenc
 from orchestrator.data.tokens.preparation import begin_written, documents_of
 from orchestrator.data.tokens.tokenised import TokenizerChoice, cache_folder, empty_source
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer
+from orchestrator.migrations import shards_1
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -238,7 +239,7 @@ class _Job:
     def _content(self, manifest: Manifest) -> str:
         """Return the hash that such a manifest would have of this source."""
         tokenizer = Shards(self._place, manifest).tokenizer
-        if manifest.version == 1:
+        if shards_1.hashes_documents(manifest.version):
             return digest_all(map(bytes, self._documents("Comparing", tokenizer)))
         sizes = _Sizes(manifest.shard_tokens)
         if isinstance(self._corpus, BinFiles):

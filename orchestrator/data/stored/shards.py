@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -24,12 +24,9 @@ from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.stored.joined_ids import JoinedIds, without_ranges
 from orchestrator.data.stored.place import NoAnswerError, Place, side_by_side
 from orchestrator.data.stored.shard_format import (
-    BLOCK_TOKENS,
     GIVEN_IDS,
     TABLE_BYTES,
     Manifest,
-    block_type,
-    checked_ids,
     parse_manifest,
     shard_name,
     table_name,
@@ -37,7 +34,6 @@ from orchestrator.data.stored.shard_format import (
 from orchestrator.data.tokens.id_store import CorpusRecord, Tokens, TokenSequence
 from orchestrator.data.tokens.repeats import REPEAT
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer, restore
-from orchestrator.migrations import shards_1
 
 _MANIFEST_BYTES = 2**20
 """The size of the manifest of a corpus with a trillion tokens, roughly."""
@@ -156,18 +152,12 @@ class Shards:
 
     def _read(self, shard: int, start: int, stop: int) -> Tokens:
         name = shard_name(shard)
-        if self.manifest.version == 1:
-            block = shards_1.BLOCK
-            size = shards_1.block_bytes(self._dtype)
-            unpack = partial(shards_1.unpacked, dtype=self._dtype, shard_hash=self.manifest.shards[shard])
-        else:
-            layout = block_type(self.manifest.tokens_of(shard), self._dtype)
-            block = BLOCK_TOKENS
-            size = layout.itemsize
-            unpack = partial(checked_ids, layout=layout, root=self.manifest.shards[shard])
+        blocks = self.manifest.blocks_of(shard)
+        block = blocks.tokens_each
+        size = blocks.layout.itemsize
         first = start // block
         end = max(first + 1, -(-(stop - 1) // block))
-        ids = unpack(self._place.part(name, first * size, end * size), first_block=first)
+        ids = blocks.ids(self._place.part(name, first * size, end * size), first)
         if ids is None:
             raise self._place.damaged(name)
         return ids[start - first * block : stop - first * block]

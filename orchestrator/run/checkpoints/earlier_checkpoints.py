@@ -18,6 +18,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, recent_catalog
 from checkpoint.storage.store import Store
+from orchestrator.artifacts.migrations.format_1 import is_never_deleted
 from orchestrator.artifacts.saved.best import why_not_comparable
 from orchestrator.artifacts.saved.changed_settings import has_same_training_samples, saved_settings
 from orchestrator.config.run_config import RunConfig
@@ -92,8 +93,7 @@ def _ancestors(
     manifest = resumed
     last = resumed.id
     seen = set[str]()
-    # Format 1 stays, because the release that wrote it can read no later checkpoint.
-    while manifest.version > 1 and has_same_training_samples(manifest, config):
+    while not is_never_deleted(manifest) and has_same_training_samples(manifest, config):
         if manifest.run not in seen:
             seen.add(manifest.run)
             yield manifest.run, last

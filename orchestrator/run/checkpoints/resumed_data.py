@@ -160,22 +160,3 @@ def continues_rows(config: RunConfig, data: DataConfig, on_build: Callable[[], N
     named = dataclasses.replace(config, data=dataclasses.replace(data, fingerprint=tokens.fingerprint))
     has_text = any(source.every_token_counts for _, source in sources_of(tokens))
     return has_text and has_same_training_samples(chosen_checkpoint(config, frozenset())[0], named)
-
-
-def earlier_ids_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> str:
-    """Return the checkpoint's fingerprint if its run has begun with a release that read or hashed its data otherwise.
-
-    With that as `data.fingerprint`, every participant opens the data in the same way. Otherwise the result is empty.
-    """
-    data = config.data
-    if not (config.site.chooses_start and config.site.trains) or data.tokenizer in ("bytes", "bpe"):
-        return ""
-    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
-        manifest, _ = chosen_checkpoint(config, frozenset())
-        saved = str(manifest.data_position["fingerprint"])
-        train = config.train
-        if train.auto_seq_len:
-            train = dataclasses.replace(train, seq_len=saved_settings(manifest)["train"]["seq_len"])
-        if OpenTokens(data, train).as_stored(saved, on_build) is not None:
-            return saved
-    return ""

@@ -10,7 +10,6 @@ from typing import Any
 
 import yaml
 
-from orchestrator.artifacts.saved.continued_config import former_checkpoints
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.fingerprint import has_same_corpora, has_same_tokens
 from orchestrator.data.samples.description import DataDescription
@@ -43,17 +42,10 @@ def with_left_out(config: RunConfig, fingerprint: str = "", on_build: Callable[[
     return leaving(wanted)
 
 
-def with_former_data(config: RunConfig, on_build: Callable[[], None]) -> RunConfig:
-    """Let a repeated command read its data as an earlier release has, if that has left this training unfinished."""
-    if not config.checkpoint.has_former_defaults or config.checkpoint.resume or config.data.fingerprint:
-        return config
-    for _, stored in former_checkpoints(config):
-        fingerprint = stored["data.fingerprint"]
-        data = replace(config.data, fingerprint=fingerprint, tokenizer_hash=stored["data.tokenizer_hash"])
-        found = _found(replace(config, data=data), fingerprint, on_build)
-        if found is not None and found.fingerprint == fingerprint:
-            return replace(config, data=data)
-    return config
+def has_its_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> bool:
+    """Whether the data can be read so that they have `data.fingerprint`."""
+    found = _found(config, config.data.fingerprint, on_build)
+    return found is not None and found.fingerprint == config.data.fingerprint
 
 
 def _has_tokens(config: RunConfig, fingerprint: str, on_build: Callable[[], None]) -> bool:

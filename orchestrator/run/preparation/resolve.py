@@ -34,7 +34,6 @@ from orchestrator.environment.output.shareable import without_credentials
 from orchestrator.run.checkpoints.resume import resumed_run_id
 from orchestrator.run.checkpoints.resumed_data import (
     continues_rows,
-    earlier_ids_fingerprint,
     earlier_progress,
     validated_as,
     with_earlier_rows,
@@ -42,6 +41,7 @@ from orchestrator.run.checkpoints.resumed_data import (
     with_earlier_tokenizer,
 )
 from orchestrator.run.local.ray_job import job_run_id
+from orchestrator.run.migrations.begun_trainings import earlier_ids_fingerprint, with_former_data
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.site_tickets import checked_roster, ticket_data
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
@@ -55,7 +55,7 @@ from orchestrator.run.preparation.data_sizes import (
     with_possible_objective,
 )
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
-from orchestrator.run.preparation.left_out import with_former_data, with_left_out
+from orchestrator.run.preparation.left_out import has_its_fingerprint, with_left_out
 from orchestrator.run.preparation.new_architecture import new_model_lines, vocabulary_lines
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
@@ -184,7 +184,7 @@ def resolve_data(
         check_complete(config.data)
     source = "the sources of data.mix" if config.data.mix else without_credentials(config.data.source)
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
-    config = with_former_data(config, on_build)
+    config = with_former_data(config, lambda begun: has_its_fingerprint(begun, on_build))
     config = with_left_out(config, config.data.fingerprint or (invited.fingerprint if invited else ""), on_build)
     config = with_earlier_split(config, on_build)
     if config.checkpoint.resume and invited is None and not config.data.fingerprint:

@@ -25,6 +25,7 @@ from actors.steps.consensus.decision import NO_ROSTER, Decision, thinned
 from actors.steps.consensus.details import DetailsReader
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import MAX_ROSTER_BYTES, UNREADABLE, Roster, RosterChange
+from actors.steps.migrations.whole_decisions import as_stored_whole, marked_whole
 from actors.transport.wire.fields import Budget, converter_for
 from actors.transport.wire.schema import MAX_HEADER, pack, unpack
 from orchestrator.telemetry.ledger.genesis import LedgerError
@@ -48,8 +49,8 @@ class LineWriter:
     def line(self, proven: ProvenDecision) -> dict[str, Any]:
         """Return the line of a decision."""
         decision = proven.decision
-        if decision.signed_whole:
-            return {"slot": decision.slot, "decided": _proven(proven, replace(decision, signed_whole=False))}
+        if (whole := as_stored_whole(decision)) is not None:
+            return {"slot": decision.slot, "decided": _proven(proven, whole)}
         last = self._last
         self._last = decision
         if last is not None:
@@ -95,7 +96,7 @@ class LineReader:
             if (head.thin is None) == ("head" in line):
                 raise ValueError("it has a decision of another format")
             if head.thin is None:
-                return replace(proven, decision=replace(head, signed_whole=True))
+                return replace(proven, decision=marked_whole(head))
             decision = head.with_roster(self._of_line(line) if "roster" in line else self._roster(head.thin.roster))
             if head.thin.details:
                 decision = decision.with_details(DetailsReader().read(head.thin.details))

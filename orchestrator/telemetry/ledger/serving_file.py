@@ -15,6 +15,7 @@ from typing import Any
 
 from actors.interface.tallies import Row, Tally, TallyBook, Witness
 from orchestrator.environment.output.files import write_atomic
+from orchestrator.migrations.reports import completed_row
 from orchestrator.telemetry.ledger.genesis import Genesis, LedgerError, fingerprint
 
 NAME = "serving.jsonl"
@@ -82,7 +83,7 @@ def parse_serving(data: bytes, path: Path) -> ServingRecords:
 
 
 def _tally(line: Any) -> Tally:
-    stored = [{"cached_tokens": 0} | row for row in _typed(line["rows"], list)]  # earlier releases had no prefix cache
+    stored = map(completed_row, _typed(line["rows"], list))
     rows = [{name: _typed(row[name], kind) for name, kind in _ROW.items()} for row in stored]
     return Tally(
         _typed(line["signer"], str),

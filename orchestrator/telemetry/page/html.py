@@ -14,6 +14,7 @@ from typing import Any
 from markupsafe import Markup
 
 from orchestrator.environment.output.evaluations import COLUMNS, Figure
+from orchestrator.migrations.reports import completed_report
 from orchestrator.telemetry.format.changes import ShownChange
 from orchestrator.telemetry.format.states import look_of
 from orchestrator.telemetry.format.style import style_of
@@ -95,6 +96,7 @@ def render_page(report: Mapping[str, Any], *, is_live: bool = False, panel: str 
         panel: trusted HTML to show below the key figures.
         panel_script: its trusted script.
     """
+    report = completed_report(report)
     participants = report["participants"]
     has_traffic = trains(report) and (participants or any(report["totals"]["boundary_bytes_by_boundary"].values()))
     timings = []
@@ -112,7 +114,7 @@ def render_page(report: Mapping[str, Any], *, is_live: bool = False, panel: str 
         banner=_banner(report),
         tile_rows=tile_rows(report),
         coverage=_coverage(report),
-        evaluations=[Figure(**figure) for figure in (report.get("evaluations") or [])[-MAX_FIGURES:]],
+        evaluations=[Figure(**figure) for figure in report["evaluations"][-MAX_FIGURES:]],
         evaluation_columns=COLUMNS,
         mesh=_mesh(report) if participants else None,
         curves=_curves(report),
@@ -187,7 +189,7 @@ def _banner(report: Mapping[str, Any]) -> _Banner | None:
         return _Banner(text if text.startswith(outcome) else f"stopped: {text}")
     if text:
         return _Banner(text, is_failure=True)
-    if not (text := report.get("progress", {}).get("waiting")):
+    if not (text := report["progress"]["waiting"]):
         return None
     calm = " The run goes on by itself when they are here." * (
         members_return(report) and text.startswith("waiting for")
@@ -197,21 +199,21 @@ def _banner(report: Mapping[str, Any]) -> _Banner | None:
 
 def _coverage(report: Mapping[str, Any]) -> list[str]:
     """Say which steps the page does not show, and which the totals do not count."""
-    series = report.get("series", {})
+    series = report["series"]
     steps = report["steps"]
     sentences = []
-    if steps and report.get("history"):
+    if steps and report["history"]:
         sentences.append(
             f"The run was resumed with step {steps[0]['step'] + 1:,}. The curves of loss and throughput, and the "
             "trained tokens, include its earlier starts. The other figures begin there."
         )
     elif steps and steps[0]["step"] > 0:
         sentences.append(f"This report and its totals begin with step {steps[0]['step'] + 1:,}.")
-    if missing := series.get("steps_missing"):
+    if missing := series["steps_missing"]:
         ranges = [f"{a + 1:,}" if a == b else f"{a + 1:,} to {b + 1:,}" for a, b in series["missing_ranges"]]
         which = ", ".join(ranges[:MAX_RANGES]) + (" and others" if len(ranges) > MAX_RANGES else "")
         sentences.append(f"Steps that never reached this report are not in its totals, {missing:,} in all: {which}.")
-    if series.get("thinned"):
+    if series["thinned"]:
         sentences.append(
             f"The charts show {len(steps):,} of {report['totals']['steps']:,} steps: the newest, and of every "
             f"{series['steps_every']:,} the first one and the peaks. The totals count all, and "
@@ -221,21 +223,21 @@ def _coverage(report: Mapping[str, Any]) -> list[str]:
 
 
 def _every(report: Mapping[str, Any]) -> int:
-    return int(report.get("series", {}).get("steps_every", 1))
+    return int(report["series"]["steps_every"])
 
 
 def _every_with_history(report: Mapping[str, Any]) -> int:
     """Return the distance between two points up to which a curve over all starts has no gap."""
-    steps = [point["step"] for point in report.get("history", ())]
+    steps = [point["step"] for point in report["history"]]
     return max([_every(report), *(later - earlier for earlier, later in pairwise(steps))])
 
 
 def _header(report: Mapping[str, Any]) -> dict[str, str]:
     """A run that is killed cannot say so, so the state of one that has not ended always has its time."""
     outcome = report["totals"]["outcome"]
-    written = _date(report.get("written") or time_range(report)[1])
+    written = _date(report["written"] or time_range(report)[1])
     subtitle = f"started {_date(report['started'])}, {'ended' if outcome else 'report written'} {written}"
-    state = "waiting" if report.get("progress", {}).get("waiting", "").startswith("waiting") else "running"
+    state = "waiting" if report["progress"]["waiting"].startswith("waiting") else "running"
     return {
         "run_id": report["run_id"],
         "subtitle": subtitle,
@@ -273,11 +275,11 @@ def _marks(report: Mapping[str, Any]) -> list[Mark]:
         for incident in report["incidents"]
         if incident.get("change") and incident["after_step"] is not None
     ]
-    return [*members[-MAX_MEMBER_MARKS:], *change_marks(ShownChange(**one) for one in report.get("changes", ()))]
+    return [*members[-MAX_MEMBER_MARKS:], *change_marks(ShownChange(**one) for one in report["changes"])]
 
 
 def _loss(report: Mapping[str, Any]) -> _Section:
-    history = report.get("history", [])
+    history = report["history"]
     training = [(step["step"] + 1, step["loss"]) for step in (*history, *report["steps"]) if step["loss"] is not None]
     held_out = [(step["step"], step["validation_loss"]) for step in history if step["validation_loss"] is not None]
     held_out += [(point["step"], point["loss"]) for point in report["validation"] if point["loss"] is not None]
@@ -307,7 +309,7 @@ def _preference(report: Mapping[str, Any], name: str) -> _Section:
 
 
 def _throughput(report: Mapping[str, Any]) -> _Section:
-    points = [(step["step"] + 1, step["tokens_per_s"]) for step in report.get("history", ()) if step["tokens_per_s"]]
+    points = [(step["step"] + 1, step["tokens_per_s"]) for step in report["history"] if step["tokens_per_s"]]
     points += [
         (step["step"] + 1, step["tokens"] / step["seconds"])
         for step in report["steps"]
@@ -380,7 +382,7 @@ def _incidents(report: Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
 def _incidents_hint(report: Mapping[str, Any]) -> str:
     if not report["incidents"]:
         return ""
-    total = len(report["incidents"]) + report.get("series", {}).get("incidents_dropped", 0)
+    total = len(report["incidents"]) + report["series"]["incidents_dropped"]
     shown = f"; the last {MAX_INCIDENTS} of {total}" if total > MAX_INCIDENTS else ""
     return f"Newest first{shown}. events.jsonl has every detail, as each participant reports it."
 

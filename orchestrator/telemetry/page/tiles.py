@@ -57,7 +57,7 @@ def trains(report: Mapping[str, Any]) -> bool:
 
 def microbatches(report: Mapping[str, Any]) -> dict[str, int]:
     """Return how many microbatches each participant has counted."""
-    if report.get("series", {}).get("thinned"):
+    if report["series"]["thinned"]:
         return dict(report["totals"]["microbatches_by_participant"])
     sums: Counter[str] = Counter()
     for step in report["steps"]:
@@ -66,15 +66,15 @@ def microbatches(report: Mapping[str, Any]) -> dict[str, int]:
 
 
 def _steps(report: Mapping[str, Any]) -> Tile | None:
-    progress = report.get("progress", {})
-    if not (total := progress.get("total_steps")):
+    progress = report["progress"]
+    if not (total := progress["total_steps"]):
         return None
     return Tile("Steps", f"{progress['steps']:,}", f"of {total:,}", progress=(progress["steps"], total))
 
 
 def _time_left(report: Mapping[str, Any]) -> Tile | None:
-    progress = report.get("progress", {})
-    if not progress.get("total_steps") or report["totals"]["outcome"]:
+    progress = report["progress"]
+    if not progress["total_steps"] or report["totals"]["outcome"]:
         return None
     left = progress["remaining_s"]
     more = "known after the second step" if left is None else "when this was written, without pauses"
@@ -115,9 +115,9 @@ def _model(report: Mapping[str, Any]) -> Tile | None:
 
 
 def _checkpoint(report: Mapping[str, Any]) -> Tile | None:
-    progress = report.get("progress", {})
-    if (commit := progress.get("checkpoint")) is None:
-        is_expected = progress and report["config"].get("checkpoint", {}).get("url")
+    progress = report["progress"]
+    if (commit := progress["checkpoint"]) is None:
+        is_expected = progress["total_steps"] and report["config"].get("checkpoint", {}).get("url")
         return Tile("Last checkpoint", "none", "", "that this machine knows of") if is_expected else None
     later = progress["steps"] - commit
     more = f"{later:,} step{'s' * (later != 1)} ago" if later > 0 else ""
@@ -125,8 +125,8 @@ def _checkpoint(report: Mapping[str, Any]) -> Tile | None:
 
 
 def _requests(report: Mapping[str, Any]) -> Tile | None:
-    progress = report.get("progress", {})
-    if not progress or (trains(report) and not progress["requests"]):
+    progress = report["progress"]
+    if trains(report) and not progress["requests"]:
         return None
     return Tile("Requests", f"{progress['requests']:,}", "", f"{count(progress['completion_tokens'])} tokens written")
 
@@ -163,7 +163,7 @@ def _loss(report: Mapping[str, Any]) -> Tile:
 
 def _speed(report: Mapping[str, Any]) -> Tile:
     totals = report["totals"]
-    if members_return(report) and (seconds := report.get("progress", {}).get("training_s")):
+    if members_return(report) and (seconds := report["progress"]["training_s"]):
         more = f"over {duration(seconds)} of training"
         return Tile("Throughput", count(totals["tokens"] / seconds), "tokens/s", more)
     more = f"over {duration(totals['seconds'])}" if totals["steps"] else ""
@@ -172,7 +172,7 @@ def _speed(report: Mapping[str, Any]) -> Tile:
 
 def _tokens(report: Mapping[str, Any]) -> Tile:
     steps = report["totals"]["steps"]
-    lost = report["totals"].get("steps_lost", 0)
+    lost = report["totals"]["steps_lost"]
     more = f"; {lost} more lost" if lost else ""
     dropped = report["totals"].get("dropped_tokens", 0)
     if dropped:
@@ -180,7 +180,7 @@ def _tokens(report: Mapping[str, Any]) -> Tile:
     if "codec_learned_at" in report["totals"]:
         more += f"; the codec last learned in step {report['totals']['codec_learned_at']}"
     tokens = report["totals"]["tokens"]
-    if history := report.get("history"):
+    if history := report["history"]:
         steps += history[-1]["steps_so_far"]
         tokens += history[-1]["tokens_so_far"]
     more += padding_remark(tokens, report.get("padding_share", 0.0))
@@ -206,10 +206,10 @@ def _share(report: Mapping[str, Any]) -> Tile | None:
         return None
     whole = max((m["parameters"] / m["share"] for m in report["participants"] if m["share"]), default=0)
     more = f"of {count(whole)} parameters" if whole else ""
-    most = report.get("max_group_share")
+    most = report["max_group_share"]
     if most is None:
         return Tile("Largest stage", share(largest), "", more)
-    who = group_name(str(report.get("max_share_group")), (member["name"] for member in report["participants"]))
+    who = group_name(str(report["max_share_group"]), (member["name"] for member in report["participants"]))
     if most > 1 - 1e-6:  # a site that has started all stages, as in a simulation, says nothing about the split
         return Tile("Largest stage", share(largest), "", f"all stages ran at {shorten(who, 40)}")
     return Tile("Largest model share", share(most), "", f"ever, by {shorten(who, 40)}; one stage is {share(largest)}")

@@ -83,7 +83,7 @@ def time_range(report: Mapping[str, Any]) -> tuple[float, float]:
     for lane in report["participants"]:
         times += [lane["first_seen"], lane["last_seen"]]
     times += [step["time"] for step in report["steps"]]
-    times += [t for t in (report.get("ended"),) if t is not None]
+    times += [t for t in (report["ended"],) if t is not None]
     start, end = (min(times), max(times)) if times else (0.0, 1.0)
     return start, max(end, start + 1e-3)
 

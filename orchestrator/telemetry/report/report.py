@@ -28,6 +28,7 @@ from orchestrator.environment.installation.versions import versions
 from orchestrator.environment.output.evaluations import read_figures
 from orchestrator.environment.output.files import Journal, dump, plain, write_atomic
 from orchestrator.environment.output.shareable import shareable_report
+from orchestrator.migrations.reports import completed_report
 from orchestrator.telemetry.format.changes import ShownChange, shown_changes
 from orchestrator.telemetry.format.padding import padding_after
 from orchestrator.telemetry.format.style import style_of
@@ -272,10 +273,11 @@ class Report:
 
     def restore(self, earlier: Mapping[str, Any]) -> None:
         """Take from an earlier report.json what no journal has. Raises LookupError, TypeError, ValueError."""
+        earlier = completed_report(earlier)
         self._started = min(self._started, float(earlier["started"]))
         self._lanes.restore(earlier["participants"])
-        self._changes = [ShownChange(**one) for one in earlier.get("changes", ())]
-        if earlier.get("max_group_share") is not None:
+        self._changes = [ShownChange(**one) for one in earlier["changes"]]
+        if earlier["max_group_share"] is not None:
             self.add_share(float(earlier["max_group_share"]), str(earlier["max_share_group"]))
 
     def add_past_events(self, events: Iterable[Event]) -> None:

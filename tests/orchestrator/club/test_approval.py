@@ -11,8 +11,9 @@ import pytest
 from tokenizers import ByteLevelBPETokenizer
 
 from orchestrator.club.folder.host_record import Training
-from orchestrator.club.folder.stored_state import APPROVED, is_unconfirmed, keep_notice, standing_of
+from orchestrator.club.folder.stored_state import is_unconfirmed, keep_notice, standing_of
 from orchestrator.club.formats.approval import approval_code
+from orchestrator.club.formats.approval_files import APPROVED
 from orchestrator.club.life import events as life
 from orchestrator.club.life.guest_life import GuestLife
 from orchestrator.environment.output.console import PlainConsole

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from benchmarks.preference.pairs import write_pairs
-from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.paths import with_absolute_paths
@@ -19,6 +18,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.invitations import write_invitation
+from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.pretrained_start import pinned
 from orchestrator.run.preparation.resolve import resolve_data
 from tests.integration.tuning import write_base

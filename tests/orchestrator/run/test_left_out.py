@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 
 from benchmarks.preference.pairs import write_pairs
-from orchestrator.artifacts.saved.continued_config import load_for
 from orchestrator.artifacts.saved.places import remember_places
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
@@ -23,6 +22,7 @@ from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.participants.run_settings import shared_settings_of
 from orchestrator.run.preparation import resolve
+from orchestrator.run.preparation.continued_config import load_for
 from orchestrator.run.preparation.resolve import resolve_data
 from tests.orchestrator.data.stored.conftest import folder as folder
 from tests.orchestrator.data.stored.corpora import CHATS, TEXTS, configured, write_rows

@@ -14,7 +14,8 @@ from actors.participant.storage.state_dir import state_folder
 from orchestrator.club.duties import Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import TO_CONFIRM
-from orchestrator.club.folder.stored_state import StoredState, mark_confirmed, mark_finished
+from orchestrator.club.folder.stored_state import StoredState, mark_finished
+from orchestrator.club.formats.approval_files import mark_confirmed
 from orchestrator.club.formats.versions import DraftedRun, Version
 from orchestrator.club.member_page.club_view import FROM_BACKUP, club_view
 from orchestrator.club.network.lobby import LobbyPort

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import yaml
 
-from orchestrator.club.folder.stored_state import approved_terms
 from orchestrator.club.formats.approval import approval_code
+from orchestrator.club.formats.approval_files import approved_terms
 from orchestrator.club.founding.joining import approve_founding, declare_lab
 from orchestrator.club.operate.hosting import host_command
 from orchestrator.config.tickets import Ticket

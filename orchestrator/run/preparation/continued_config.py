@@ -6,17 +6,15 @@ import contextlib
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from checkpoint.catalog import newest_good
-from checkpoint.format.manifest import Manifest
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
-from orchestrator.artifacts.saved.changed_settings import saved_settings
-from orchestrator.artifacts.saved.choice import MODELS, choose_checkpoint
+from orchestrator.artifacts.saved.changed_settings import saved_values
+from orchestrator.artifacts.saved.choice import choose_checkpoint
 from orchestrator.artifacts.saved.places import has_hidden, with_places
 from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.config import new_architecture
@@ -25,10 +23,11 @@ from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.given import Given, verbatim
 from orchestrator.config.inherited import (
     BELONG_TO,
+    INHERITED,
+    OF_A_MACHINE,
     as_written,
-    differences,
+    last_names,
     plain_settings,
-    with_codec_name,
     without_outdated,
 )
 from orchestrator.config.loading import command_defaults, load, plain_values, written_settings
@@ -39,25 +38,13 @@ from orchestrator.config.settings import config_fields
 from orchestrator.config.started_model import CHOSEN
 from orchestrator.config.validation import typed
 from orchestrator.config.written_values import written_paths
-from orchestrator.environment.output.shareable import shareable
 from orchestrator.migrations.old_settings import OldSettings
-from orchestrator.migrations.stored_settings import omitted
+from orchestrator.run.migrations.begun_trainings import former_defaults
 from sharding.pretrained.config_source import is_config_path
 
-OF_THE_TRAINING = ("model.", "optimizer.", "train.", "codec.", "averaging.", "data.")
-INHERITED = (
-    *OF_THE_TRAINING,
-    *("layout.", "local.", "consensus.", "shares.", "public.", "mesh.profile"),
-    *("checkpoint.interval", "checkpoint.keep_", "checkpoint.trustee_timeout_s"),
-    *("telemetry.prompts", "telemetry.wandb_project"),
-)
-"""The other settings say where a command runs, whom it calls, which code it runs, or which faults it tries."""
-OF_A_MACHINE = ("data.cache", "data.urls_only", "local.offload_dir", "layout.majority_cuts")
-FOUND_AT_START = ("model.vocab_size", "model.separator_id", "model.trained_tokens", "model.revision", "data.splits")
 OF_AN_OPEN_RUN = ("public.", "layout.reserved_stages", "layout.holders", "averaging.flowing")
 SOURCES = ("data.source", "data.mix")
 FOLLOWED = ("codec.name", "optimizer.beta2", "averaging.outer_lr", "train.validate_every")
-FORMER = "checkpoint.has_former_defaults"
 _CHOICE = ("checkpoint.resume", "checkpoint.url", "checkpoint.resume_commit", "checkpoint.resume_timeline")
 
 
@@ -87,7 +74,7 @@ def load_for(
     for url in dict.fromkeys(filter(None, (asked.resume, asked.url) if asked.resume else ())):
         with contextlib.suppress(ValueError):
             manifest, _ = choose_checkpoint(Store.open(url), asked, frozenset())
-            inherited = _stored(manifest)
+            inherited = saved_values(manifest)
             if not any(extension.keeps_run_open(manifest, written) for extension in CONFIG_EXTENSIONS.all()):
                 inherited = {key: value for key, value in inherited.items() if not key.startswith(OF_AN_OPEN_RUN)}
         if inherited:
@@ -98,7 +85,7 @@ def load_for(
     if asked.resume:
         defaults["checkpoint.named"] = sorted(written)
     config = loaded(warn=warn, defaults=defaults)
-    if not asked.resume and command in ("train", "simulate") and (former := _former_defaults(config, written)):
+    if not asked.resume and command in ("train", "simulate") and (former := former_defaults(config, written)):
         return loaded(warn=lambda text: None, defaults=defaults | verbatim(former))
     return config
 
@@ -113,13 +100,6 @@ def _followed(folder: str, written: Given) -> Given:
         sections = json.loads((Path(folder).expanduser() / "report.json").read_bytes())["config"]
         return {key: sections[key.partition(".")[0]][key.partition(".")[2]] for key in keys}
     return {}
-
-
-def _stored(manifest: Manifest) -> Given:
-    """Return the settings of a checkpoint that this release still has, by key."""
-    saved = saved_settings(manifest)
-    found = {f"{section}.{name}": value for section, values in saved.items() for name, value in values.items()}
-    return {key: value for key, value in found.items() if key in config_fields()}
 
 
 def _continued(stored: Given, written: Given, url: str) -> Given:
@@ -177,53 +157,4 @@ def _changed(stored: Given, written: Given) -> set[str]:
     plain = {key: value for key, value in plain.items() if key in BELONG_TO}
     asked = as_written(plain_settings(typed(plain)))
     before = as_written(stored)
-    return {key for key in plain if _last_names(asked.get(key)) != _last_names(before.get(key))}
-
-
-def _last_names(value: Any) -> Any:
-    if isinstance(value, list):
-        return [_last_names(one) for one in value]
-    if isinstance(value, Mapping):
-        return {name: _last_names(one) for name, one in value.items()}
-    return Path(value).name if isinstance(value, str) and local_path(value) is not None else value
-
-
-def former_checkpoints(config: RunConfig) -> Iterator[tuple[Manifest, Given]]:
-    """Yield the newest checkpoint, with its settings, of each training of an earlier release in the config's stores."""
-    folders = (Path(config.telemetry.output).expanduser() / MODELS).glob("*/")
-    for url in [config.checkpoint.url] if config.checkpoint.url else sorted(map(str, folders)):
-        with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
-            manifest, _ = newest_good(Store.open(url))
-            stored = _stored(manifest)
-            if stored[FORMER] and not manifest.ends_early:
-                yield manifest, stored
-
-
-def _former_defaults(config: RunConfig, written: Given) -> Given:
-    """Return the defaults with which an earlier release has begun this command's training, if that is unfinished."""
-    if not (config.site.starts_all and config.site.trains):
-        return {}
-    for manifest, stored in former_checkpoints(config):
-        with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
-            now = as_written(plain_settings(config))
-            other = {
-                key: value
-                for key, value in differences(stored, config).items()
-                if key.startswith(INHERITED) and not key.startswith((*FOUND_AT_START, *OF_A_MACHINE))
-                if _last_names(value) != _last_names(shareable(now[key])) and now[key] != "auto" != value
-            }
-            former = {
-                key: value
-                for key, value in other.items()
-                if key not in written and (value == omitted()[key] or key.startswith("codec."))
-            }
-            # The data decide these now, unless they are named.
-            sizes = ["train.seq_len", *["train.steps"] * ("train.epochs" not in written)]
-            former |= {key: stored[key] for key in sizes if key not in written and stored[key] == omitted()[key]}
-            is_same = not any(key.startswith(OF_THE_TRAINING) for key in other.keys() - former.keys())
-            if is_same and manifest.id.commit < stored["train.steps"]:
-                return with_codec_name(former, stored) | {
-                    FORMER: True,
-                    "layout.auto_share": stored["layout.auto_share"],
-                }
-    return {}
+    return {key for key in plain if last_names(asked.get(key)) != last_names(before.get(key))}

@@ -1,0 +1,1 @@
+"""What the step protocol has to know to continue from the decisions of earlier releases."""

@@ -1,0 +1,1 @@
+"""Continues what the drivers of earlier releases have begun."""

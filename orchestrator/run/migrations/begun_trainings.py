@@ -1,0 +1,108 @@
+"""A training that an earlier release has begun keeps the defaults of that release, and its way to read the data."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from checkpoint.catalog import newest_good
+from checkpoint.format.manifest import Manifest
+from checkpoint.storage.store import Store
+from orchestrator.artifacts.saved.changed_settings import saved_settings, saved_values
+from orchestrator.artifacts.saved.choice import MODELS
+from orchestrator.config.given import Given
+from orchestrator.config.inherited import (
+    INHERITED,
+    OF_A_MACHINE,
+    OF_THE_TRAINING,
+    as_written,
+    differences,
+    last_names,
+    plain_settings,
+    with_codec_name,
+)
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.migrations.readings import as_read_earlier
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.environment.output.shareable import shareable
+from orchestrator.migrations.stored_settings import omitted
+from orchestrator.run.checkpoints.resume import chosen_checkpoint
+
+_FOUND_AT_START = ("model.vocab_size", "model.separator_id", "model.trained_tokens", "model.revision", "data.splits")
+_FORMER = "checkpoint.has_former_defaults"
+
+
+def former_defaults(config: RunConfig, written: Given) -> Given:
+    """Return the defaults with which an earlier release has begun this command's training, if that is unfinished."""
+    if not (config.site.starts_all and config.site.trains):
+        return {}
+    for manifest, stored in _former_checkpoints(config):
+        with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
+            now = as_written(plain_settings(config))
+            other = {
+                key: value
+                for key, value in differences(stored, config).items()
+                if key.startswith(INHERITED) and not key.startswith((*_FOUND_AT_START, *OF_A_MACHINE))
+                if last_names(value) != last_names(shareable(now[key])) and now[key] != "auto" != value
+            }
+            former = {
+                key: value
+                for key, value in other.items()
+                if key not in written and (value == omitted()[key] or key.startswith("codec."))
+            }
+            # The data decide these now, unless they are named.
+            sizes = ["train.seq_len", *["train.steps"] * ("train.epochs" not in written)]
+            former |= {key: stored[key] for key in sizes if key not in written and stored[key] == omitted()[key]}
+            is_same = not any(key.startswith(OF_THE_TRAINING) for key in other.keys() - former.keys())
+            if is_same and manifest.id.commit < stored["train.steps"]:
+                return with_codec_name(former, stored) | {
+                    _FORMER: True,
+                    "layout.auto_share": stored["layout.auto_share"],
+                }
+    return {}
+
+
+def _former_checkpoints(config: RunConfig) -> Iterator[tuple[Manifest, Given]]:
+    """Yield the newest checkpoint, with its settings, of each training of an earlier release in the config's stores."""
+    folders = (Path(config.telemetry.output).expanduser() / MODELS).glob("*/")
+    for url in [config.checkpoint.url] if config.checkpoint.url else sorted(map(str, folders)):
+        with contextlib.suppress(ValueError, LookupError):  # what cannot be read cannot be continued
+            manifest, _ = newest_good(Store.open(url))
+            stored = saved_values(manifest)
+            if stored[_FORMER] and not manifest.ends_early:
+                yield manifest, stored
+
+
+def with_former_data(config: RunConfig, has_its_fingerprint: Callable[[RunConfig], bool]) -> RunConfig:
+    """Let a repeated command read its data as an earlier release has, if that has left this training unfinished."""
+    if not config.checkpoint.has_former_defaults or config.checkpoint.resume or config.data.fingerprint:
+        return config
+    for _, stored in _former_checkpoints(config):
+        data = replace(
+            config.data, fingerprint=stored["data.fingerprint"], tokenizer_hash=stored["data.tokenizer_hash"]
+        )
+        if has_its_fingerprint(begun := replace(config, data=data)):
+            return begun
+    return config
+
+
+def earlier_ids_fingerprint(config: RunConfig, on_build: Callable[[], None]) -> str:
+    """Return the checkpoint's fingerprint if its run has begun with a release that read or hashed its data otherwise.
+
+    With that as `data.fingerprint`, every participant opens the data in the same way. Otherwise the result is empty.
+    """
+    data = config.data
+    if not (config.site.chooses_start and config.site.trains) or data.tokenizer in ("bytes", "bpe"):
+        return ""
+    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong
+        manifest, _ = chosen_checkpoint(config, frozenset())
+        saved = str(manifest.data_position["fingerprint"])
+        train = config.train
+        if train.auto_seq_len:
+            train = replace(train, seq_len=saved_settings(manifest)["train"]["seq_len"])
+        if as_read_earlier(data, train, saved, partial(OpenTokens(data, train).read_as, on_build)) is not None:
+            return saved
+    return ""
