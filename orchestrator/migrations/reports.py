@@ -24,7 +24,7 @@ _SECTIONS: dict[str, dict[str, Any]] = {
         "training_s": None,
         "waiting": "",
         "checkpoint": None,
-        "requests": 0,
+        "requests": None,
         "completion_tokens": 0,
     },
     "series": {"thinned": False, "steps_every": 1, "steps_missing": 0, "incidents_dropped": 0},

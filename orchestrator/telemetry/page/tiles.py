@@ -126,7 +126,7 @@ def _checkpoint(report: Mapping[str, Any]) -> Tile | None:
 
 def _requests(report: Mapping[str, Any]) -> Tile | None:
     progress = report["progress"]
-    if trains(report) and not progress["requests"]:
+    if progress["requests"] is None or (trains(report) and not progress["requests"]):
         return None
     return Tile("Requests", f"{progress['requests']:,}", "", f"{count(progress['completion_tokens'])} tokens written")
 
