@@ -166,6 +166,11 @@ class StoreFacts:
         """Whether `url` is a participant's own folder on a Ray node, from which the driver's folder is filled."""
         return bool(self.keepers and self.copies)
 
+    @property
+    def is_only_at_sites(self) -> bool:
+        """Whether the sites' own folders are all the store there is, so that no driver claims or fills one."""
+        return bool(self.keepers and not self.copies)
+
 
 @dataclass(frozen=True, kw_only=True)
 class SealFacts:
@@ -193,8 +198,3 @@ class SealFacts:
 @dataclass(frozen=True)
 class CheckpointConfig(SealFacts, StoreFacts, CommandFacts, StartingPoint, CheckpointSettings):
     """The checkpoints of a run: their settings, and what the driver has found in the store and agreed with trustees."""
-
-    @property
-    def is_of_club(self) -> bool:
-        """Whether these are the checkpoints of a club."""
-        return bool(self.keepers or self.club)

@@ -34,7 +34,7 @@ def check_preparation(config: RunConfig, places: Collection[str] = ()) -> RunCon
     for data, _ in config.data.sources():
         if data.source.startswith(PREFIX):
             find_part("source", data.source.removeprefix(PREFIX))
-        elif not config.serve.only and (data.source or not config.model.is_pretrained):  # see `check_has_corpus`
+        elif config.trains and (data.source or not config.model.is_pretrained):  # see `check_has_corpus`
             _check_reading(data)
     return with_absolute_paths(with_parts(config))
 

@@ -29,6 +29,11 @@ def restores_folders(spec: ParticipantSpec) -> bool:
     return spec.mesh.hosted
 
 
+def resumes_other_cuts(spec: ParticipantSpec) -> bool:
+    """Labs cut the model anew for each majority of them."""
+    return spec.layout.majority_cuts
+
+
 def extensions(parts: ParticipantParts) -> list[ParticipantExtension]:
     """Return the parts of a club's member."""
     found: list[ParticipantExtension] = []

@@ -54,6 +54,7 @@ BYTES_PER_FROZEN = 4
 STATES = "states"
 """The folder with a participant's snapshots."""
 _USES_SHARDS: Hook[Callable[[ParticipantSections], bool]] = Hook("actors", "shard_hooks", "uses_shards")
+_OMITS_LAST_AVERAGES: Hook[Callable[[StepSections], bool]] = Hook("actors", "site_hooks", "omits_last_averages")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -207,11 +208,9 @@ class ParticipantSpec(ParticipantSections):
     def saves_averages(self, commit: int, *, ends_early: bool = False) -> bool:
         """Whether a commit's checkpoint includes the optimizer's moving averages, two thirds of its size with AdamW.
 
-        Only the last checkpoint of a club's training run omits them. Members keep that one for years, and the next
-        version starts a learning rate schedule of its own. With a constant rate, training simply goes on, so they are
-        kept.
+        Only the last one may omit them, if an extension says so.
         """
-        if self.checkpoint.is_on_nodes or not self.checkpoint.keepers or self.optimizer.schedule == "constant":
+        if not any(omits(self) for omits in _OMITS_LAST_AVERAGES.all()):
             return True
         return not (ends_early or commit >= self.codec_steps.total(self.train.steps))
 

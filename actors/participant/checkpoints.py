@@ -226,7 +226,7 @@ class RunCheckpoints:
             log.info("Abandoned checkpoints stay in the store for now: %s", error)
 
     def with_header(self, event: events.StageFinalized) -> events.StageFinalized:
-        """Return the event for the protocol. In a club, the receipt of stage 0 carries the header of the manifest."""
+        """Return the event for the protocol. With keepers, the receipt of stage 0 carries the manifest's header."""
         context = self.protocol.context
         if not self.spec.checkpoint.keepers or context.me.stage != 0:
             return event
@@ -321,7 +321,7 @@ def check_store(spec: ParticipantSpec) -> None:
     Raises StoreUnusableError.
     """
     url = spec.checkpoint.url
-    if not url or (spec.checkpoint.keepers and not spec.checkpoint.is_on_nodes):
+    if not url or spec.checkpoint.is_only_at_sites:
         return
     try:
         store = Store.open(url)

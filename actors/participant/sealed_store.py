@@ -39,6 +39,7 @@ from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import Store
+from sharding.extensions import Hook
 from sharding.plan.layer_shares import LayerShares
 
 POSTERS = 2
@@ -57,6 +58,8 @@ MAX_ASKING = 32
 """This many of a process's requests stay on the members' disks. It waits for at most one for each version it holds."""
 ASK_AGAIN_S = 4.0
 """If a club's trustees change during a request, their shares do not fit. It is repeated then, ever more rarely."""
+_RESUMES_OTHER_CUTS: Hook[Callable[[ParticipantSpec], bool]] = Hook("actors", "participant_hooks", "resumes_other_cuts")
+"""Whether the resumed checkpoint may have been written with other stages."""
 
 
 @dataclass(eq=False, repr=False)
@@ -274,7 +277,8 @@ class SealedStore:
     def _sources(self, store: Store, manifest: Manifest) -> list[int]:
         """Return the stages of a checkpoint that have this participant's layers. Raises CheckpointError."""
         stage = self.context.me.stage
-        if not self.spec.layout.majority_cuts or manifest.id != self.spec.checkpoint.resumed:
+        is_resumed = manifest.id == self.spec.checkpoint.resumed
+        if not (is_resumed and any(resumes(self.spec) for resumes in _RESUMES_OTHER_CUTS.all())):
             return [stage]
         layers = LayerShares.of(self.spec.model, self.spec.layout).layers([stage])
         indexes = [key.index for key in load_first_keys(store, manifest).of_layers(layers).keys]

@@ -7,6 +7,7 @@ from typing import Any
 
 from actors.run_events.settings import SettingNotApplied
 from actors.transport.connections.address import check_reachable, split_optional_port
+from checkpoint.format.manifest import Manifest
 from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.config.extension import ConfigExtension, RunKind, if_given
 from orchestrator.config.fine_tuning import schedule_defaults, tuning_defaults
@@ -61,6 +62,31 @@ class ClubSettings(ConfigExtension):
             except ValueError as error:
                 raise ConfigError(f"mesh.relays: {error}.") from None
 
+    def may_change_validation(self, config: RunConfig) -> bool:
+        """Each version of a club has its own validation."""
+        return bool(config.checkpoint.keepers or config.checkpoint.club)
+
+    def has_agreed_changes(self, config: RunConfig, manifest: Manifest) -> bool:
+        """Labs that go on with another cut have signed their changes, which include those after the checkpoint."""
+        rules = config.checkpoint
+        return bool(config.layout.majority_cuts and rules.club and rules.resume_manifest == manifest.digest)
+
+    def model_line(self, config: RunConfig, commit: int) -> str:
+        """No member's folder has the whole model."""
+        if not config.checkpoint.keepers:
+            return ""
+        by_files = "" if config.serve.after_training else " --request export.request"  # no member stays connected
+        export = f"`tessera export {config.run_id} my-model{by_files}` asks its trustees for it"
+        return f"The model of step {commit} is sealed on the members' disks. {export}."
+
+    def opens_to_home_network(self, config: RunConfig) -> bool:
+        """A member may use her page from other devices."""
+        return config.serve.lan
+
+    def goes_on_after_training(self, config: RunConfig) -> bool:
+        """A club serves its model."""
+        return config.serve.after_training and config.model.can_be_served
+
     def own_settings(self, config: RunConfig) -> Collection[str]:
         """Return those that mean more, or something else, in a club."""
         return _OWN_SETTINGS if config.mesh.hosted else ()
@@ -82,3 +108,11 @@ def report_style(settings: Mapping[str, Any]) -> ReportStyle | None:
     if not settings.get("mesh", {}).get("hosted"):
         return None
     return ReportStyle(members_return=True, announces_page=False, own_work_note="your page shows your credit")
+
+
+def continues_cut(settings: Mapping[str, Any]) -> bool:
+    """Whether labs go on training with another cut. A stored ledger lacks a section that has only defaults."""
+    checkpoint = settings.get("checkpoint", {})
+    if not (checkpoint.get("keepers") and checkpoint.get("resume_manifest")) or settings.get("serve", {}).get("only"):
+        return False
+    return bool(settings["layout"].get("majority_cuts"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.plan.presets import layer_adapters
 
@@ -23,9 +24,13 @@ def check_block(config: RunConfig) -> None:
         )
     if config.train.attention_logit_every and not any(kind.has_attention for kind in described.kinds):
         raise ConfigError(f"train.attention_logit_every measures tessera.nn.Attention, which {block} does not have.")
-    shorter = {"model.mask_documents": model.mask_documents, "Serving": config.serve.answers}
-    for what, is_asked in shorter.items():
-        if is_asked and not described.takes_any_length:
-            raise ConfigError(
-                f"{what} needs texts of any length, and {block} fails on fewer than train.seq_len tokens."
-            )
+    if model.mask_documents:
+        check_any_length(config, block, "model.mask_documents")
+    for extension in CONFIG_EXTENSIONS.all():
+        extension.check_block(config, block)
+
+
+def check_any_length(config: RunConfig, block: str, purpose: str) -> None:
+    """Raise ConfigError if a measured block fails on short texts, which `purpose` needs."""
+    if config.model.custom is not None and not config.model.custom.takes_any_length:
+        raise ConfigError(f"{purpose} needs texts of any length, and {block} fails on fewer than train.seq_len tokens.")

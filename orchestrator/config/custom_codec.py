@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from orchestrator.config.extension import kind_of_run
+from orchestrator.config.extension import CONFIG_EXTENSIONS, kind_of_run
 from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.sized_model import sized_model
@@ -94,8 +94,8 @@ def _check_ends(config: RunConfig, has_ends: str) -> None:
         raise ConfigError(f"{has_ends}, which need a new model. Use another codec.")
     if codec.custom_name not in ("", codec.name):
         raise ConfigError(f"{has_ends}, which all boundaries get: name it in codec.name, not in codec.overrides.")
-    if config.serve.answers:
-        raise ConfigError(f"{has_ends}, so this model cannot be served. `tessera generate` runs it.")
+    for extension in CONFIG_EXTENSIONS.all():
+        extension.check_codec_ends(config, has_ends)
     for local in variants(config.local).values():
         if local.zero_stage == 3 or local.tensor_parallel > 1:
             raise ConfigError(f"{has_ends}, which work neither with local.zero_stage=3 nor with tensor parallelism.")

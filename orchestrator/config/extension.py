@@ -118,6 +118,40 @@ class ConfigExtension:
     def check(self, config: RunConfig) -> None:
         """Raise ConfigError for settings that cannot work together. It may read neither files nor the network."""
 
+    def check_block(self, config: RunConfig, block: str) -> None:
+        """Raise ConfigError if it cannot use a custom block, once that is measured. `block` names it for the user."""
+
+    def check_codec_ends(self, config: RunConfig, has_ends: str) -> None:
+        """Raise ConfigError if it cannot use a codec with a sender or a receiver. `has_ends` begins the sentence."""
+
+    def needs_processes(self, config: RunConfig) -> Iterable[tuple[str, str]]:
+        """Return each given setting that cannot work in virtual time, and a phrase for what it does."""
+        return ()
+
+    def length_switch_notes(self, config: RunConfig, why: str) -> Iterable[str]:
+        """Return what `model.length_switch` means for it. `why` begins each sentence."""
+        return ()
+
+    def may_change_validation(self, config: RunConfig) -> bool:
+        """Return whether a resume may score other held-out pairs, although it then needs a new reference model."""
+        return False
+
+    def has_agreed_changes(self, config: RunConfig, manifest: Manifest) -> bool:
+        """Return whether `checkpoint.resumed_changes` counts in place of the changes that this checkpoint has."""
+        return False
+
+    def model_line(self, config: RunConfig, commit: int) -> str:
+        """Return the last line about the model of this commit, if the store's name would not help the user."""
+        return ""
+
+    def opens_to_home_network(self, config: RunConfig) -> bool:
+        """Return whether other devices at home are meant to connect to this machine."""
+        return False
+
+    def goes_on_after_training(self, config: RunConfig) -> bool:
+        """Return whether a machine that has joined a run has more to do once the last step is trained."""
+        return False
+
     def own_settings(self, config: RunConfig) -> Collection[str]:
         """Return the settings that it uses or decides in this run, so that the core's warnings about them are wrong."""
         return ()

@@ -32,7 +32,7 @@ def usable_cores() -> int:
 
 def with_most_cores(config: RunConfig, given: Collection[str]) -> RunConfig:
     """Return the config with threads for most cores, unless `local.threads` is among the keys that the user gave."""
-    if "local.threads" in given or config.serve.only:  # a shard that only serves chooses its threads itself
+    if "local.threads" in given or not config.trains:  # a shard that only serves chooses its threads itself
         return config
     cores = int(USED_CORES * usable_cores()) // config.local.world_size
     threads = max(config.local.threads, min(cores, config.model.hidden_size // CHANNELS_PER_THREAD))

@@ -47,7 +47,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         "model.published_format"
     ):  # it can also be widened, as a full fine-tuning needs it, or rounded again
         decided.pop("model.frozen", None)
-        given = ({"model.frozen": PUBLISHED} if model.lora_rank or config.serve.only else {}) | given
+        given = ({"model.frozen": PUBLISHED} if model.lora_rank or not config.trains else {}) | given
     for key, value in decided.items():
         found = getattr(model, key.removeprefix("model."))
         if key in given and found != value and not key.startswith(CHANGEABLE):
@@ -62,7 +62,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     if tokenizer and ("data.tokenizer" not in given or config.data.tokenizer == model.pretrained):
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     chosen = defaults | decided | given | {"model.revision": revision}
-    if config.serve.only and chosen.get("model.frozen", "model") != "model" and not model.lora_rank:
+    if not config.trains and chosen.get("model.frozen", "model") != "model" and not model.lora_rank:
         chosen["model.lora_rank"] = 1  # only LoRA has frozen weights, and an untrained adapter adds exactly zero
     return typed(chosen)
 
@@ -83,7 +83,7 @@ def generic_defaults(described: str, config: RunConfig, given: Given) -> Given:
     defaults: Given = {}
     if not all(architecture.targets([one]) for one in ModelConfig().lora_targets):
         defaults["model.lora_targets"] = [ALL_LINEAR]
-    if architecture.has_router and not (model.lora_rank or config.serve.only):
+    if architecture.has_router and config.trains and not model.lora_rank:
         defaults["model.train_routers"] = True
         if model.train_routers or "model.train_routers" not in given:  # stored, so that a resume keeps it
             defaults["model.expert_balance"] = architecture.usual_balance(is_new=not model.is_pretrained)

@@ -138,16 +138,21 @@ class RunConfig(RunSettings):
     serve: ServeConfig = field(default_factory=ServeConfig, kw_only=True)
 
     @property
+    def trains(self) -> bool:
+        """Whether the run trains. Otherwise its members only hold the stages' weights, for an extension."""
+        return not self.serve.only
+
+    @property
     def custom_parts(self) -> list[UsedPart]:
         """The user's code that a participant of this run runs."""
-        if self.serve.only:  # it has no use for the methods of the training
+        if not self.trains:  # it has no use for the methods of the training
             return Sections(model=self.model).custom_parts
         return Sections(**Sections.taken_from(self)).custom_parts
 
     @property
     def site(self) -> Site:
         """What the machine with these settings is to its run."""
-        return Site.of(self.mesh, trains=not self.serve.only, awaited=awaited_founders(self.layout, self.train))
+        return Site.of(self.mesh, trains=self.trains, awaited=awaited_founders(self.layout, self.train))
 
     @property
     def grows(self) -> bool:

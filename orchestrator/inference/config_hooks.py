@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from actors.run_events.settings import SettingNotApplied
+from orchestrator.config.block_checks import check_any_length
 from orchestrator.config.extension import ConfigExtension, if_given
 from orchestrator.config.local_checks import variants
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -35,6 +36,35 @@ class ServingSettings(ConfigExtension):
                     f"{key}.data_parallel={local.data_parallel} has no use without training. Use "
                     f"{key}.tensor_parallel, or more replicas."
                 )
+
+    def check_block(self, config: RunConfig, block: str) -> None:
+        """A prompt may have any length."""
+        if config.serve.answers:
+            check_any_length(config, block, "Serving")
+
+    def check_codec_ends(self, config: RunConfig, has_ends: str) -> None:
+        """The stages do not run those layers when they generate."""
+        if config.serve.answers:
+            raise ConfigError(f"{has_ends}, so this model cannot be served. `tessera generate` runs it.")
+
+    def needs_processes(self, config: RunConfig) -> Iterator[tuple[str, str]]:
+        """The gateway and the evaluations live in the driver's process, or beside it."""
+        if config.serve.answers:
+            yield "serve.only" if config.serve.only else "serve.while_training", "answer requests"
+        if config.telemetry.eval_tasks:
+            yield "telemetry.eval_tasks", "evaluate while it trains"
+
+    def length_switch_notes(self, config: RunConfig, why: str) -> Iterator[str]:
+        """Answers end at the switch."""
+        switch = config.model.length_switch
+        assert switch is not None
+        wanted = config.serve.max_context or max(config.model.max_positions, config.train.seq_len)
+        if config.serve.answers and wanted > switch.length:
+            yield (
+                f"{why}, which the caches of stages cannot follow. So a prompt and its answer may have "
+                f"{switch.length:,} tokens together; `tessera generate` and `tessera eval` without --run take longer "
+                "ones."
+            )
 
     def lost_without_driver(self, config: RunConfig) -> Iterator[str]:
         """The driver starts the evaluations, and has the gateway."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 from actors.interface.fault_schedule import DRIVER
 from actors.limits.config import LimitsConfig
 from actors.run_events.settings import SettingNotApplied
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.specs import fault_schedule
 
@@ -54,10 +55,8 @@ def on_one_rank(config: RunConfig) -> RunConfig:
 def _unplayable(config: RunConfig) -> Iterator[tuple[str, str]]:
     if not config.site.starts_all:
         yield "mesh.invitation_dir", "be one site of a larger run"
-    if config.serve.answers:
-        yield "serve.only" if config.serve.only else "serve.while_training", "answer requests"
-    if config.telemetry.eval_tasks:
-        yield "telemetry.eval_tasks", "evaluate while it trains"
+    for extension in CONFIG_EXTENSIONS.all():
+        yield from extension.needs_processes(config)
     if config.mesh.remove_voters_after_s:
         yield "mesh.remove_voters_after_s", "remove lost voters"
     for key in LIMITS:

@@ -22,6 +22,7 @@ from actors.steps.open_run.trust.state import OpenRunState
 from actors.steps.shared.faults import Fault
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message
+from actors.steps.shared.policies import RecoveryRules
 from actors.steps.shared.step_state import MAX_REASON, StepContext
 
 MAX_DETAIL = 100
@@ -31,9 +32,23 @@ FETCH_BYTES_PER_S = 4e6
 """A founder has this many minimum timeouts, and the time at this rate, to fetch its stage from contributors."""
 
 
+WITH_HOLDERS = RecoveryRules(
+    trusts_only_founders=True,  # each stage has one, so no stranger's word is needed
+    fetches_newest_state=True,
+    avoids_slow_transfers=True,  # the providers are on home links
+    relies_on_snapshots=True,  # a holder writes one after each round
+    waits_for_founders=True,
+    waits_for_slow_writers=True,
+    moves_only_contributors=True,
+    has_deep_pipeline=True,
+)
+
+
 def open_run(context: StepContext) -> Extension:
     """Put an open run's policy into the context, and return its parts and its kind of round."""
     trust = context.trust = OpenRunTrust(context)
+    if context.setup.layout.holders:
+        context.recovery = WITH_HOLDERS
     if not has_flowing_rounds(context.setup):
         return Extension(lambda core: (trust,))
     flowing = FlowingRounds(context)

@@ -363,7 +363,7 @@ class CheckpointSaver(Part):
         if save.failures or len(save.stages) == setup.stages:
             return False
         least_s = max(setup.stage_bytes, default=0) / UPLOAD_BYTES_PER_S
-        if not setup.layout.has_holders:
+        if not context.recovery.waits_for_slow_writers:
             return context.now - save.began < least_s
         is_writing = bool(save.asked - save.mine.keys()) and context.now < save.began + UPLOAD_PATIENCE * self._copy_s
         return is_writing or context.now - save.began < max(least_s, 2 * (save.advanced_at - save.began))

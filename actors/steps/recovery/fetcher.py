@@ -156,7 +156,7 @@ class StateFetcher(Part):
 
     def _oldest_useful(self) -> int:
         """Return the commit whose state all should offer. Contributors can help only with the one that holders have."""
-        if not self._context.setup.layout.has_holders:
+        if not self._context.recovery.fetches_newest_state:
             return -1
         state = self._transfers.state
         return self._context.step if state is None else state.offer.commit
@@ -206,7 +206,7 @@ class StateFetcher(Part):
             self._offer_of_contributor(peer, offer)
             return
         leads_on = offer.part is TransferKind.AVERAGE and 0 <= context.held.commit == offer.commit - offer.length
-        if leads_on and context.setup.layout.has_holders:
+        if leads_on and context.recovery.avoids_slow_transfers:
             self._transfers.state = None  # a founder that lacks this average may have offered its whole state first
         if offer.part is TransferKind.STATE:
             self._offer_state(peer, offer, chunking)
@@ -254,8 +254,8 @@ class StateFetcher(Part):
                 self._context.send(other, StateRequest(-1, offer.commit))
         elif offer.commit == current.offer.commit:
             self._join_in(current, peer, offer)
-        elif offer.commit < current.offer.commit and not self._context.setup.layout.has_holders:
-            # With holders, it was asked for the newest state already, and would only repeat its offer.
+        elif offer.commit < current.offer.commit and not self._context.recovery.fetches_newest_state:
+            # Otherwise it was asked for the newest state already, and would only repeat its offer.
             self._context.send(peer, StateRequest(-1, current.offer.commit))
 
     def _replays(self) -> bool:
@@ -344,7 +344,7 @@ class StateFetcher(Part):
 
     def _ask_for_last_chunk(self, peer: str, fetch: ChunkFetch) -> None:
         """Let a provider that is done send what a slower one still owes."""
-        if self._context.setup.layout.has_holders and (chunk := fetch.ask_again(peer)) is not None:
+        if self._context.recovery.avoids_slow_transfers and (chunk := fetch.ask_again(peer)) is not None:
             self._context.send(peer, ChunkRequest(fetch.offer.part, fetch.offer.commit, chunk))
 
     def _has_base(self) -> bool:
@@ -492,7 +492,7 @@ class StateFetcher(Part):
             context.ignore("an unfounded mismatch")
             return False
         context.notify(ParametersDiffer(context.me.name, context.held.commit, context.named(peer)))
-        if context.setup.layout.has_holders:  # this round's snapshot would bring the wrong parameters back
+        if context.recovery.relies_on_snapshots:  # this round's snapshot would bring the wrong parameters back
             context.out.append(DeleteSnapshot(context.timeline_of(message.commit), message.commit))
         context.held.commit = -1
         self._weights.doubt()

@@ -79,7 +79,7 @@ class LostStageWatch:
         if setup.on_stage_lost is LostStagePolicy.ROLLBACK:
             listed = context.saved.listed_at >= self._since
             result = checkpoint_rollback(context, member_reports, admission_queue, lost, listed=listed)
-            if setup.layout.has_holders and isinstance(result, Decision):
+            if context.recovery.relies_on_snapshots and isinstance(result, Decision):
                 # Founders that went off while they wrote their snapshots still have those of the round before.
                 by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)
                 if isinstance(by_snapshots, Decision) and by_snapshots.step > result.step:
@@ -111,7 +111,7 @@ class LostStageWatch:
         """Return when the wait for a lost stage ends. A later loss of another stage does not make it begin again."""
         context = self._context
         lost_at = min(self._since, context.times.stage_lost_at.get(stage, math.inf))
-        return lost_at + (patience_s(context, stage) if context.setup.layout.has_holders else self._patience_s())
+        return lost_at + (patience_s(context, stage) if context.recovery.waits_for_founders else self._patience_s())
 
     def _has_had_checkpoint(self) -> bool:
         saved = self._context.saved

@@ -127,7 +127,7 @@ class StateProvider(Part):
     def _has_room_for(self, peer: str) -> bool:
         context = self._context
         fetchers = len(self._receivers) + len(self._asked)
-        if not context.setup.layout.has_holders or is_contributor(context, context.me.peer_id):
+        if not context.recovery.trusts_only_founders or is_contributor(context, context.me.peer_id):
             return fetchers < MAX_FETCHERS
         return fetchers < MAX_FOUNDER_FETCHERS or not is_contributor(context, peer)  # strangers crowd out no founder
 
@@ -154,8 +154,8 @@ class StateProvider(Part):
             return
         self._keep_last()
         self._drop_outdated()
-        # With holders, all ask for the newest state. A third export would end the transfers of the first.
-        is_full = context.setup.layout.has_holders and self._replaced is not None
+        # If all ask for the newest state, a third export would end the transfers of the first.
+        is_full = context.recovery.fetches_newest_state and self._replaced is not None
         for peer, want in list(self._asked.items()):
             if peer not in context.peers.reachable:
                 continue  # the answer would be lost
@@ -241,7 +241,7 @@ class StateProvider(Part):
             self.serve()
             return
         offer = StateOffer(TransferKind.STATE, commit, context.timeline_of(commit), hashes, proof, 1.0, 1)
-        keeps_replaced = context.mesh.rules.keeps_replaced_state or context.setup.layout.has_holders
+        keeps_replaced = context.mesh.rules.keeps_replaced_state or context.recovery.fetches_newest_state
         self._replaced = self._snapshot if keeps_replaced else None
         self._snapshot = _Kept(event.state, offer, self._exports_live)
         if self._replaced is not None:

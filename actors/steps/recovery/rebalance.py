@@ -108,7 +108,7 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
-    min_gain = OPEN_GAIN if setup.layout.has_holders and context.trust.weighs_site_links else MIN_GAIN
+    min_gain = OPEN_GAIN if context.recovery.moves_only_contributors and context.trust.weighs_site_links else MIN_GAIN
     if slowest in context.decision.reserved:
         min_gain = RESERVED_GAIN
     if best_move(speeds, {member.peer_id: (slowest,) for member in members}, min_gain) is None:
@@ -118,7 +118,7 @@ def due_move(context: StepContext, workers: Collection[str], without_work: Colle
         for member in members
         if len(speeds[member.stage]) > 1 + context.view.tolerated  # otherwise only a liar may be left with the stage
     }
-    if setup.layout.has_holders:
+    if context.recovery.moves_only_contributors:
         may = {peer: stages for peer, stages in may.items() if is_contributor(context, peer)}
     move = best_move(speeds, may, min_gain)
     if move is None or context.step - context.times.changed_step >= STEADY_STEPS:
@@ -142,7 +142,7 @@ def founder_move(
         left_out: the members that the leader has excluded from the round.
     """
     setup = context.setup
-    if not (setup.rebalance and setup.layout.has_holders) or context.view.number == 0:
+    if not (setup.rebalance and context.recovery.moves_only_contributors) or context.view.number == 0:
         return None
     stages = range(setup.stages)
     deserted = [stage for stage in stages if _is_deserted(context, stage, left_out)]
@@ -343,7 +343,7 @@ def stage_founders(context: StepContext, stage: int) -> list[str]:
 def patience_s(context: StepContext, stage: int) -> float:
     """Return how long to wait for a member that may still hold a lost stage."""
     setup = context.setup
-    if not setup.layout.has_holders:
+    if not context.recovery.waits_for_founders:
         return setup.min_timeout_s
     back_at = context.times.founders_back_at.get(stage)
     steps = context.step - max(setup.first_commit, context.saved.newest_checkpoint[1])

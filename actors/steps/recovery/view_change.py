@@ -323,7 +323,7 @@ def next_view(
                 draft.move(without_work=without_work)
     elif (
         idle
-        and context.setup.layout.has_holders
+        and context.recovery.moves_only_contributors
         and (draft.view, draft.assignments) == (view.members, decision.assignments)
     ):
         draft.move(spent=True)
@@ -437,7 +437,7 @@ class EmptyStages(Part):
     def _count_founders(self, stage: int) -> None:
         context = self._context
         times = context.times
-        if not context.setup.layout.has_holders:
+        if not context.recovery.waits_for_founders:
             return
         founders = stage_founders(context, stage)
         here = len(context.peers.reachable.intersection(founders))

@@ -65,8 +65,8 @@ def is_kept_free(context: StepContext, peer: str, stage: int) -> bool:
 
 
 def is_trusted_source(context: StepContext, peer: str) -> bool:
-    """Whether a stage's state may be taken on this participant's word. With holders, only founders are trusted."""
-    return not (context.setup.layout.has_holders and is_contributor(context, peer))
+    """Whether a stage's state may be taken on this participant's word."""
+    return not (context.recovery.trusts_only_founders and is_contributor(context, peer))
 
 
 def is_overdue_source(context: StepContext, peer: str, stage: int) -> bool:

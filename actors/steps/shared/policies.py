@@ -66,6 +66,28 @@ class LinkPolicy:
         return unreachable
 
 
+@dataclass(frozen=True, kw_only=True)
+class RecoveryRules:
+    """How a stage's state is passed on, saved and waited for. The defaults suit replicas that are equals and stay."""
+
+    trusts_only_founders: bool = False
+    """Whether a state is taken only on a founder's word. Founders then serve more fetchers, and each other first."""
+    fetches_newest_state: bool = False
+    """Whether all joiners ask for the state of the same, newest commit, so that they can help each other with it."""
+    avoids_slow_transfers: bool = False
+    """Whether a fetcher gives up a whole state for an average that suffices, and asks again for a late chunk."""
+    relies_on_snapshots: bool = False
+    """Whether snapshots are so frequent that a rollback prefers them, and that one with wrong parameters must go."""
+    waits_for_founders: bool = False
+    """Whether the wait for a lost stage grows with the work that a rollback would lose."""
+    waits_for_slow_writers: bool = False
+    """Whether a checkpoint gets more time for as long as its parts keep arriving."""
+    moves_only_contributors: bool = False
+    """Whether rebalancing leaves founders where they are, and moves contributors also to deserted stages."""
+    has_deep_pipeline: bool = False
+    """Whether stages have so many replicas that the microbatches in flight limit what each one adds."""
+
+
 class TrustPolicy:
     """How far members are believed and waited for: entirely. `open_run/` overrides it for strangers."""
 

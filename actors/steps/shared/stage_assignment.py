@@ -335,9 +335,9 @@ def trip_times(setup: StepSetup, times: Sequence[float], transit_s: float = 0.0)
 
 
 def carried_speeds(context: StepContext, stages: Mapping[str, int]) -> dict[str, float]:
-    """Return peer -> the tokens/s that it adds to its stage. Only the pipeline of a run with holders is that deep."""
+    """Return peer -> the tokens/s that it adds to its stage."""
     speeds = {peer: context.speeds.of(peer) for peer in stages}
-    if not context.setup.layout.has_holders:
+    if not context.recovery.has_deep_pipeline:
         return speeds
     by_stage: list[list[float]] = [[] for _ in range(context.setup.stages)]
     for peer, stage in stages.items():

@@ -27,7 +27,7 @@ from actors.steps.shared.events import OffloadDone
 from actors.steps.shared.faults import FaultRecord
 from actors.steps.shared.hooks import Hooks
 from actors.steps.shared.measured_speeds import MeasuredSpeeds
-from actors.steps.shared.policies import CheckFindings, MeshPolicy, TrustPolicy
+from actors.steps.shared.policies import CheckFindings, MeshPolicy, RecoveryRules, TrustPolicy
 from actors.steps.shared.setup import StepSetup, has_local_steps
 from actors.steps.shared.shard_jobs import Payload, Purpose
 from actors.steps.shared.spikes import LossHistory
@@ -337,7 +337,8 @@ class StepContext:
     trust: TrustPolicy = field(default_factory=TrustPolicy, kw_only=True)
     checks: CheckFindings = field(default_factory=CheckFindings, kw_only=True)
     mesh: MeshPolicy = field(default_factory=MeshPolicy, kw_only=True)
-    """Extensions may replace these three when they are built; see `policies.py`."""
+    recovery: RecoveryRules = field(default_factory=RecoveryRules, kw_only=True)
+    """Extensions may replace these four when they are built; see `policies.py`."""
     offloads: Offloads = field(default_factory=Offloads, kw_only=True)
     history: History = field(default=lambda slot: ())
     is_owners: Callable[[bytes, bytes], bool] = field(default=lambda body, signature: False)

@@ -33,6 +33,7 @@ from orchestrator.artifacts.saved.changed_settings import (
     with_saved_rows,
 )
 from orchestrator.config.checks import check
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.samples.splitting import shard_splits
@@ -92,7 +93,7 @@ def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[
     ranges = [range(one.start, min(one.stop, commit)) for one in earlier if one.start < commit]
     if train.has_pairs and config.site.trains:
         is_same = before.train.has_pairs and bool(earlier) and is_same_corpus(manifest, config)
-        if not is_same and earlier and commit > earlier[-1].stop and not config.checkpoint.is_of_club:
+        if not is_same and earlier and commit > earlier[-1].stop:
             _check_same_validation(manifest, config)
         is_complete = is_same and earlier[-1].stop <= commit
         if is_complete or (is_same and _scored(before) == _scored(config)):
@@ -110,7 +111,8 @@ def with_scoring(config: RunConfig, manifest: Manifest, report_event: Callable[[
 
 def _check_same_validation(manifest: Manifest, config: RunConfig) -> None:
     """Other held-out pairs would need a new reference, and the training would begin anew with it."""
-    if has_other_validation(manifest, config):
+    may_change = any(extension.may_change_validation(config) for extension in CONFIG_EXTENSIONS.all())
+    if not may_change and has_other_validation(manifest, config):
         raise ConfigError(
             f"checkpoint.resume: {manifest.id.folder} no longer has the reference model, which would have to score "
             "another data.validation: go on with the validation that the run has had."
@@ -127,9 +129,8 @@ def resumed_changes(manifest: Manifest, config: RunConfig) -> History:
     """Return the changes that stay. Raises ConfigError.
 
     The same command continues the steered run. A setting that the user has edited since then has its new value.
-    Labs that go on with another cut have signed their changes, which include those after the checkpoint.
     """
-    if config.layout.majority_cuts and config.checkpoint.club and config.checkpoint.resume_manifest == manifest.digest:
+    if any(extension.has_agreed_changes(config, manifest) for extension in CONFIG_EXTENSIONS.all()):
         return History.from_text(config.checkpoint.resumed_changes)
     try:
         history = History.from_text(str(manifest.data_position.get(CHANGES, "")))

@@ -19,7 +19,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
-from orchestrator.config.extension import kind_of_run
+from orchestrator.config.extension import CONFIG_EXTENSIONS, kind_of_run
 from orchestrator.config.run_config import RunConfig
 from orchestrator.telemetry.format.text import size
 
@@ -78,12 +78,10 @@ def show_checkpoint(
     if last is not None and last.manifest is not None and (line := _best_line(last.manifest)):
         say_model(console, line)
     model = _best_of(url, last) if last is not None else None
-    if model is not None and config.checkpoint.keepers:
-        by_files = "" if config.serve.after_training else " --request export.request"  # no member stays connected
-        export = f"`tessera export {config.run_id} my-model{by_files}` asks its trustees for it"
-        say_model(console, f"The model of step {model.id.commit} is sealed on the members' disks. {export}.")
-    elif model is not None:
-        say_model(console, f"Model{' so far' if continues else ''}: {_described(url, model)}")
+    if model is not None:
+        lines = (extension.model_line(config, model.id.commit) for extension in CONFIG_EXTENSIONS.all())
+        own_line = next(filter(None, lines), "")
+        say_model(console, own_line or f"Model{' so far' if continues else ''}: {_described(url, model)}")
     elif continues:
         say_model(console, f"The model will be in {url}. It has no checkpoint yet.")
     elif is_remote and (path := local_path(url)) is not None and not Path(path).exists():

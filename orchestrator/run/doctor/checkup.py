@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from actors.transport.connections.proxy import means_no_proxy, use_proxy
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.device_proof import check_own_devices
 from orchestrator.run.doctor.finding import Finding, Level
@@ -93,7 +94,7 @@ def warn_of_unused_proxies(setting: str) -> None:
 
 def check_before_hosting(config: RunConfig, console: Console) -> None:
     """Print what Windows has to allow for the host's ports. Raises ConfigError for a wrong GPU."""
-    for one in check_wsl(lan=config.serve.lan):
+    for one in _check_windows(config):
         if one.level is not Level.GOOD:
             _say(one, console)
     check_own_devices(config, console)
@@ -101,7 +102,7 @@ def check_before_hosting(config: RunConfig, console: Console) -> None:
 
 def check_before_joining(config: RunConfig, console: Console) -> None:
     """Do the quick checks, and print what is wrong. Raises ConfigError for an unusable folder or a wrong GPU."""
-    windows = check_wsl(lan=config.serve.lan)
+    windows = _check_windows(config)
     for one in (*check_packages(), *windows, *check_memory(), *check_shared_memory(config), *check_open_files()):
         if one.level is not Level.GOOD:
             _say(one, console)
@@ -156,3 +157,7 @@ def show_findings(
             table.add_row(Text(one.level.value, COLOURS[one.level]), one.about, text)
         console.print(table)
     return int(any(one.level is Level.PROBLEM for one in findings))
+
+
+def _check_windows(config: RunConfig) -> Iterator[Finding]:
+    return check_wsl(lan=any(extension.opens_to_home_network(config) for extension in CONFIG_EXTENSIONS.all()))

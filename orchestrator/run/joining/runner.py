@@ -12,6 +12,7 @@ from pathlib import Path
 from rich.console import Console
 
 from actors.limits.allowance import Allowance
+from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.role import CheckedRole, NothingToDoError, Role, RunEnded, StartOverError
@@ -102,8 +103,8 @@ def _one_run(kind: str, role: Role, waiting: Waiting, system: RunningSystem) -> 
     except NothingToDoError as error:
         waiting.console.print(str(error))
         return RunEnded("finished"), False
-    serves_afterwards = config.serve.after_training and config.model.can_be_served
-    if end.outcome == "finished" and not serves_afterwards and system.place.job:
+    goes_on = any(extension.goes_on_after_training(config) for extension in CONFIG_EXTENSIONS.all())
+    if end.outcome == "finished" and not goes_on and system.place.job:
         with contextlib.suppress(OSError):
             system.place.write(waiting.folder / FINISHED_AT)
-    return end, role.ended(end) and (end.outcome != "finished" or serves_afterwards)
+    return end, role.ended(end) and (end.outcome != "finished" or goes_on)

@@ -9,7 +9,7 @@ from rich.console import Console
 
 from orchestrator.artifacts.saved.pretrained_folders import remember_folder
 from orchestrator.artifacts.saved.whole_download import download_model
-from orchestrator.config.extension import kind_of_run
+from orchestrator.config.extension import CONFIG_EXTENSIONS, kind_of_run
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count
@@ -140,9 +140,5 @@ def switch_lines(config: RunConfig) -> Iterator[str]:
     why = f"Beyond {switch.length:,} tokens, this model changes the positions of all tokens of a text"
     if config.site.trains and config.train.seq_len > switch.length:
         yield f"{why}. A short conversation gets those, too, if its microbatch has a longer one."
-    wanted = config.serve.max_context or max(config.model.max_positions, config.train.seq_len)
-    if (config.serve.while_training or not config.site.trains) and wanted > switch.length:
-        yield (
-            f"{why}, which the caches of stages cannot follow. So a prompt and its answer may have {switch.length:,} "
-            "tokens together; `tessera generate` and `tessera eval` without --run take longer ones."
-        )
+    for extension in CONFIG_EXTENSIONS.all():
+        yield from extension.length_switch_notes(config, why)

@@ -9,16 +9,18 @@ A driver that restarts its run on other nodes leaves such a chain, too.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from orchestrator.migrations.stored_settings import as_hashed
 from orchestrator.telemetry.ledger.genesis import Genesis, fingerprint
+from sharding.extensions import Hook
 
 CUTS = "cuts"
 _OF_ONE_CUT = ("layout", "checkpoint", "serve")
 """The sections that a switch changes. Only the first cut can answer with an earlier version."""
+_CONTINUES_CUT: Hook[Callable[[Mapping[str, Any]], bool]] = Hook("orchestrator", "config_hooks", "continues_cut")
 
 
 def first_era(settings: Mapping[str, Any]) -> int:
@@ -27,15 +29,8 @@ def first_era(settings: Mapping[str, Any]) -> int:
     So its steps replace those that an earlier cut has given up, as after a rollback. It is 0 for all other runs.
     """
     checkpoint = settings.get("checkpoint", {})
-    if checkpoint.get("is_restart"):
-        return int(checkpoint["first_timeline"])
-    is_continued = checkpoint.get("keepers") and checkpoint.get("resume_manifest") and not _only_serves(settings)
-    return int(checkpoint["first_timeline"]) if is_continued and settings["layout"].get("majority_cuts") else 0
-
-
-def _only_serves(settings: Mapping[str, Any]) -> bool:
-    """The ledger of an earlier release lacks a section that has only defaults."""
-    return bool(settings.get("serve", {}).get("only"))
+    is_continued = checkpoint.get("is_restart") or any(continues(settings) for continues in _CONTINUES_CUT.all())
+    return int(checkpoint["first_timeline"]) if is_continued else 0
 
 
 def first_timeline(genesis: Genesis) -> int:
@@ -65,10 +60,14 @@ def is_same_training(one: Genesis, other: Genesis) -> bool:
     """
     if not _timelines_of(other.authority, one):
         return False
-    if _only_serves(one.settings) != _only_serves(other.settings):
+    if _trains(one) != _trains(other):
         return False
     first, second = ({k: v for k, v in as_hashed(x.settings).items() if k not in _OF_ONE_CUT} for x in (one, other))
     return (one.run_id, first) == (other.run_id, second)
+
+
+def _trains(genesis: Genesis) -> bool:
+    return not genesis.all_settings["serve"]["only"]
 
 
 def _timelines_of(authority: str, genesis: Genesis) -> float:
