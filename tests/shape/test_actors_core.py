@@ -36,7 +36,7 @@ def questions(tree: ast.AST) -> set[str]:
         match node:
             case ast.Attribute(value=owner, attr="is_large") if ast.unparse(owner).endswith(("context", "mesh")):
                 asked.add("is_large")
-            case ast.Attribute(value=ast.Attribute(attr="serve") | ast.Name("serve"), attr=name):
+            case ast.Attribute(value=ast.Attribute(attr="serve") | ast.Name("serve"), attr=name) if name != "get":
                 asked.add(f"serve.{name}")
             case ast.Attribute(attr=name) if name in SWITCHES:
                 asked.add(name)
