@@ -30,8 +30,7 @@ from actors.shards.operations import Operation, Outcome, SnapshotFailed
 from actors.shards.profiler import StepProfiler
 from actors.shards.stage_weights import Prepared, StageWeights
 from actors.shards.storage.chunk_writer import ChunkWriter
-from actors.shards.storage.state_saver import StateWritten, snapshot_folder
-from actors.shards.storage.stored_rounds import store_round
+from actors.shards.storage.state_saver import StateWritten, snapshot_folder, store_round
 from actors.shards.token_reader import TokenReader
 from actors.steps.averaging.rounding import pays_to_compile, why_not_compiled
 from actors.steps.shared import effects, events

@@ -23,10 +23,9 @@ import numpy as np
 import torch
 
 from actors.interface.spec import ParticipantSpec
-from actors.shards.home_fit import FEWEST_KEPT
+from actors.open_run.home_fit import FEWEST_KEPT
 from actors.shards.shard import Shard
-from actors.shards.storage.state_saver import snapshot_folder
-from actors.shards.storage.stored_rounds import store_round
+from actors.shards.storage.state_saver import snapshot_folder, store_round
 from actors.steps.averaging.formats import RoundedFormat
 from actors.steps.averaging.rounding import kernels
 from actors.steps.shared import effects

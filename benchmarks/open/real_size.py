@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 from statistics import median
 
-from actors.shards.home_fit import home_memory, open_stages_by_size
+from actors.open_run.home_fit import home_memory, open_stages_by_size
 from actors.shards.memory_fit import holder_memory, member_memory
 from actors.steps.averaging.formats import rounded_bytes
 from benchmarks.open import host_average, rehearsal

@@ -13,8 +13,7 @@ import torch
 from benchmarks.weeks.examiner import Examiner
 from benchmarks.weeks.one_process_club import OneProcessClub
 from benchmarks.weeks.six_versions import QUESTIONS, Fact, write_chats
-from orchestrator.club.writing.questions import Ask, Turns, statements, write_questions
-from orchestrator.club.writing.writer import MAX_TOKENS
+from orchestrator.club.writing.writer import MAX_TOKENS, Ask, Turns, statements, write_questions
 
 WRITER = "HuggingFaceTB/SmolLM2-360M-Instruct"
 PAGES = 10

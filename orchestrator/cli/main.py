@@ -6,17 +6,23 @@ import argparse
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from actors.interface.errors import problem
+from checkpoint.storage.written_paths import file_url_path, without_file_url
 from orchestrator.cli.command_modules import offered_by_commands
 from orchestrator.cli.completion import complete
 from orchestrator.cli.declaring import Commands, Handler, parse_with
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
-from orchestrator.cli.path_arguments import mark_paths, named_paths, replace_file_urls
 from orchestrator.config.pasted_ticket import packed_tickets, with_clean_ticket
 from orchestrator.environment.output.standard_streams import standard_console
 from orchestrator.run.participants.secret_arguments import with_piped_tickets
+
+_METAVARS = frozenset({"FILE", "FOLDER", "CHECKPOINTS", "MODEL", "SOURCE", "STORE", "STORE|FILE", "KEY", "RUN"})
+_NAMES = frozenset({"url", "file", "model", "run"})
+"""Those that are known by their names, since they have no metavar."""
+_MOSTLY_NAMES = frozenset({"key", "run"})
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -41,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 return 2
             options = parse_arguments(given)
             options.command_line = shlex.join(["tessera", *given])
-            replace_file_urls(options)
+            _replace_file_urls(options)
             handler: Handler = options.handler
             return handler(options, console)
         except Exception as error:
@@ -49,7 +55,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 raise
             from orchestrator.config.job_files import with_upload_hint  # the config's modules would slow down --help
 
-            sys.stderr.write(f"tessera: {with_upload_hint(sentence, error, named_paths(options))}\n")
+            sys.stderr.write(f"tessera: {with_upload_hint(sentence, error, _named_paths(options))}\n")
             return 2
         except KeyboardInterrupt:
             return 130
@@ -93,7 +99,7 @@ def argument_parser() -> argparse.ArgumentParser:
         declare(commands)
     for extend in offered_by_commands("extend"):  # an extension's flags and cases for the commands of others
         extend(commands)
-    mark_paths(parser)
+    _mark_paths(parser)
     parser.description = grouped_help(parser)
     return parser
 
@@ -104,3 +110,46 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     Unlike argparse, this accepts settings before, between and after options.
     """
     return parse_with(argument_parser(), arguments)
+
+
+# The arguments of all commands that name a file or a folder. Each of them also takes a `file:` URL.
+
+
+def _mark_paths(parser: argparse.ArgumentParser) -> None:
+    """Give the options of each subcommand `paths`, the names of those among them that may be paths."""
+    paths = [action.dest for action in parser._actions if action.metavar in _METAVARS or action.dest in _NAMES]
+    parser.set_defaults(paths=tuple(paths))
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for command in action.choices.values():
+                _mark_paths(command)
+
+
+def _replace_file_urls(options: argparse.Namespace) -> None:
+    """Replace each `file:` URL among the options by its path. Raises ValueError for one of another machine."""
+    for name in options.paths:
+        value = getattr(options, name)
+        if name == "run" and not _is_report(value or ""):  # that of a public page may be a browser's, with a fragment
+            continue
+        if isinstance(value, str):
+            setattr(options, name, without_file_url(value, name))
+        elif isinstance(value, list):
+            setattr(options, name, [without_file_url(path, name) for path in value])
+
+
+def _is_report(url: str) -> bool:
+    path = Path(file_url_path(url))
+    return path.name == "report.json" or os.path.isfile(path / "report.json")
+
+
+def _named_paths(options: argparse.Namespace) -> Iterator[str]:
+    """Yield the paths in a command's arguments, settings and config files, as far as those can be read."""
+    from orchestrator.config.loading import paths_in_sources  # it would slow down --help
+
+    for name in options.paths:
+        value = getattr(options, name) or []
+        for path in [value] if isinstance(value, str) else value:
+            if "/" in path or name not in _MOSTLY_NAMES:
+                yield path
+    if "set" in options:  # `join` and `set` take settings, and no files with them
+        yield from paths_in_sources(options.config if "config" in options else None, options.set)

@@ -34,7 +34,6 @@ from actors.participant.storage.state_dir import CORRECTIONS, HEARD, KEPT, NOTIC
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.bundles import TEXTS
 from checkpoint.storage.free_space import free_bytes
-from checkpoint.storage.zip_entries import Entry, Listing, content, listing
 from orchestrator.artifacts.trustee.key_folder import KEY_FILE
 from orchestrator.club.folder.host_record import HOST_FILES, REVOKED, TICKETS
 from orchestrator.club.folder.stored_state import COMMAND, HOST_CONFIG, PAGE_JOBS, RESTORED
@@ -44,6 +43,7 @@ from orchestrator.club.log.voter_file import mark_restored
 from orchestrator.club.restored_access import RestoredKeys, restore_api_keys, restore_spent_scores
 from orchestrator.club.versions.shared_text import SHARED
 from orchestrator.club.versions.version_data import DATA
+from orchestrator.club.zip_entries import Entry, Listing, content, listing
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.join_lock import IN_PART, running_join
 from orchestrator.telemetry.report_folders import REBUILT

@@ -13,9 +13,10 @@ from typing import Any, cast
 
 from rich.console import Console
 
-from actors.interface.status import Event, MeshStatus, RunPhase
+from actors.interface.status import Event, MeshStatus, ParticipantStatus, RunPhase
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import TelemetryOutputDelayed, TelemetryOutputFailed
+from actors.run_events.run_end import RunFinished, RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.telemetry.config import TelemetryConfig
@@ -27,7 +28,6 @@ from orchestrator.telemetry.incidents.waiting import awaited_members, waiting_fo
 from orchestrator.telemetry.ledger.genesis import Genesis
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
-from orchestrator.telemetry.report.run_end import RunEnd
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError, Sink
 from orchestrator.telemetry.sinks.live_page import LivePage, Panel
 from orchestrator.telemetry.sinks.ray_metrics import RayMetrics
@@ -37,6 +37,8 @@ from orchestrator.telemetry.terminal.progress import LineProgress, LiveProgress,
 from sharding.plan.steering import Steering
 
 log = logging.getLogger("tessera.telemetry")
+
+IN_DOUBT = ("suspect", "dead")
 
 
 class Telemetry:
@@ -356,3 +358,45 @@ def _announced(page: LivePage, console: Console) -> LivePage:
 
 def _tell(incident: Incident, sink: Sink) -> None:
     sink.incident(incident)
+
+
+# The states of participants while a run ends. Everybody then leaves the mesh, and gossip takes that for faults.
+
+
+class RunEnd:
+    """Takes each status of one start of a run."""
+
+    def __init__(self) -> None:
+        self._is_ending = False
+        self._well: set[str] = set()
+        """Those who were in no doubt before the run began to end."""
+
+    def take_event(self, event: Event) -> None:
+        """Take an event, which may come before a status has it."""
+        self._is_ending |= event.name in (RunStopping.__name__, RunFinished.__name__)
+
+    def leavers(self, last: MeshStatus) -> list[ParticipantStatus]:
+        """Return the contributors as the end leaves them. The last status may be older than their exit."""
+        names = self._well & {one.name for one in last.contributors} if self._is_ending else set()
+        return [replace(one, state="left") for one in last.participants if one.name in names]
+
+    def corrected(self, status: MeshStatus) -> MeshStatus:
+        """Return the status without what only the end of the run has caused."""
+        has_ended = status.phase in (RunPhase.FINISHED, RunPhase.STOPPED)
+        self._is_ending |= has_ended
+        for event in status.events:
+            self.take_event(event)
+        if not self._is_ending:
+            self._well = {one.name for one in status.participants if one.state not in IN_DOUBT}
+            return status
+        contributors = {one.name for one in status.contributors}
+        members = {vote.name for vote in (*status.votes, *status.non_voters)} - contributors
+
+        def state(one: ParticipantStatus) -> str:
+            if has_ended and one.state == "left" and one.name in members:
+                return "active"  # it was a member until the end
+            has_gone_quietly = one.state == "suspect" or (one.state == "dead" and one.name in contributors)
+            return "left" if has_gone_quietly and one.name in self._well else one.state
+
+        participants = tuple(replace(one, state=state(one)) for one in status.participants)
+        return replace(status, participants=participants, away={} if has_ended else status.away)

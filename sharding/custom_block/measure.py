@@ -20,8 +20,7 @@ from torch.utils._pytree import tree_leaves
 from sharding.block_layers import BlockKind, BlockLayers, LayerType
 from sharding.block_source import SourceError
 from sharding.config import ModelConfig
-from sharding.custom_block.plain_layers import PlainLayers
-from sharding.custom_block.trials import FEWEST_TOKENS, BlockTrials
+from sharding.custom_block.trials import FEWEST_TOKENS, BlockTrials, PlainLayers
 from sharding.model.blocks import Attention
 from sharding.model.own_block import new_block, parameter_shapes_of, takes_index
 from sharding.parts import Part, PartError, find_part

@@ -3,18 +3,31 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-from sharding.architecture import Architecture
-from sharding.generic.library import UnfitModelError, library, quietly, read_config
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils.flop_counter import FlopCounterMode
+
+from sharding.architecture import Architecture, LayerCosts
+from sharding.generic.cache import StageCache
+from sharding.generic.conversion import convert_layer
+from sharding.generic.library import UnfitModelError, empty_model, library, quietly, read_config
+from sharding.generic.shell import LayerCall, Shell, end_pass, zeros_without_memory
 from sharding.generic.version import installed_version, requirement
 from sharding.inspection.comparison import Comparison
-from sharding.inspection.costs import layer_costs
 from sharding.inspection.description import Inspected
 from sharding.inspection.tiny_copy import first_line, tiny_copy
+
+TOKENS = 256
+"""The shorter of the two lengths. Recurrent layers pad a sequence to chunks of up to this many tokens."""
+TOKENS_WITH_VALUES = 16
+"""The same for a layer that has to compute on the processor, because its code reads values."""
 
 
 def inspect_model(config: Mapping[str, Any], names: Collection[str] = (), *, is_new: bool = False) -> dict[str, Any]:
@@ -81,3 +94,89 @@ def _compared(config: Mapping[str, Any], *, is_new: bool = False) -> tuple[int, 
             raise
     # Where two experts are nearly equally good for a token, rounding decides. That does not happen twice.
     return copy.returns, Comparison(tiny_copy(config, 1)).behaviour()
+
+
+# Measures the FLOPs, activations and cache of each kind of layer at its real size, on tensors without memory.
+#
+# A layer runs at two lengths, which separates what a token costs from what a pair of tokens costs.
+
+
+class _FusedAttention(TorchFunctionMode):
+    """Counts attention as its fused kernels compute it. Without memory, torch would keep all scores instead."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.flops = 0
+        self.kept: list[Tensor] = []
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is not nn.functional.scaled_dot_product_attention or len(args) < 3:
+            return func(*args, **(kwargs or {}))
+        q, k, v = args[:3]
+        y = (q.sum() + k.sum() + v.sum()) + q.new_zeros(*q.transpose(1, 2).shape[:-1], v.shape[-1]).transpose(1, 2)
+        self.flops += (q.numel() + y.numel()) * k.shape[-2]  # the causal half of two products
+        self.kept += [q, k, v, y]
+        return y
+
+
+def layer_costs(architecture: Architecture, max_positions: int) -> Iterator[LayerCosts]:
+    """Yield the costs of each kind of layer."""
+    both = (_in_type(architecture, max(1, max_positions // 2), dtype) for dtype in (torch.float32, torch.bfloat16))
+    for wide, narrow in zip(*both, strict=True):
+        yield wide._replace(bf16_activations=narrow.activations, bf16_pair_activations=narrow.pair_activations)
+
+
+def _in_type(architecture: Architecture, longest: int, dtype: torch.dtype) -> Iterator[LayerCosts]:
+    shell = Shell(empty_model(architecture.config, dtype), architecture.layers_path, architecture.returns, "cpu")
+    for number, kind in enumerate(architecture.kinds):
+        layer = architecture.layers.index(number)
+        convert_layer(shell.layers[layer], kind.tensors, shell.in_fp32).to(dtype)
+        try:
+            yield _costs(shell, architecture, layer, min(TOKENS, longest), "meta")
+        except RuntimeError, NotImplementedError:
+            yield _costs(shell, architecture, layer, min(TOKENS_WITH_VALUES, longest), "cpu")
+
+
+def _costs(shell: Shell, architecture: Architecture, layer: int, tokens: int, device: str) -> LayerCosts:
+    for module in shell.layers[layer].modules():
+        for name, one in list(module.named_parameters(recurse=False)):
+            module._parameters[name] = nn.Parameter(zeros_without_memory(one, device))
+        plain = {name: one for name, one in vars(module).items() if isinstance(one, Tensor)}
+        vars(module).update({name: zeros_without_memory(one, device) for name, one in plain.items()})
+    short, long = (_measure(shell, architecture, layer, length, device) for length in (tokens, 2 * tokens))
+
+    def of_token_and_pair(once: int, twice: int) -> tuple[int, int]:
+        pair = max(0, round((twice - 2 * once) / (2 * tokens**2)))
+        return max(0, twice // (2 * tokens) - pair * 2 * tokens), pair
+
+    flops = of_token_and_pair(short[0], long[0])
+    kept = of_token_and_pair(short[2], long[2])
+    cache = max(0, long[3] - short[3]) // tokens
+    return LayerCosts(*flops, min(flops[0], short[1] // tokens), *kept, cache, max(0, short[3] - cache * tokens))
+
+
+def _measure(shell: Shell, architecture: Architecture, layer: int, tokens: int, device: str) -> tuple[int, ...]:
+    """Return the FLOPs, those with weights, the bytes for the backward pass, and those of the cache."""
+    module = shell.layers[layer]
+    attention = _FusedAttention()
+    counter = FlopCounterMode(display=False)
+    cache = StageCache(shell.model.config, range(layer, layer + 1), keeps_all=architecture.can_roll_back)
+
+    def compute(call: LayerCall) -> Tensor:
+        if call.layer < layer:
+            return call.x
+        x, args, kwargs = tree_map_only(Tensor, lambda one: one.to(device), (call.x, call.args, call.kwargs))
+        keeping = torch.autograd.graph.saved_tensors_hooks(attention.kept.append, lambda _: x)
+        with torch.enable_grad(), keeping, counter, attention:
+            module(x.detach().requires_grad_().clone(), *args, **kwargs)
+        return end_pass(x)
+
+    with torch.no_grad():
+        shell.run(torch.ones(1, tokens, dtype=torch.int64), compute, cache=cache.inner)
+    kept = {one.untyped_storage() for one in attention.kept}  # the weights among them have a single element
+    cached = sum(one.nbytes for one in tree_leaves(vars(cache.inner.layers[layer])) if isinstance(one, Tensor))
+    flops = counter.get_total_flops() + attention.flops
+    # Counted below `linear`, which DeepSpeed replaces in a process that has used ZeRO 3.
+    by_operation = counter.get_flop_counts().get("Global", {})
+    matrix_flops = sum(by_operation.get(one, 0) for one in (torch.ops.aten.mm, torch.ops.aten.addmm))
+    return flops, matrix_flops, sum(one.nbytes() for one in kept), cached

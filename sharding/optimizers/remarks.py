@@ -13,8 +13,8 @@ from sharding.optimizers.custom import CustomOptimizer, made_up, step_with_made_
 from sharding.optimizers.groups import set_learning_rate
 from sharding.optimizers.measure import unrestored_sentence
 from sharding.optimizers.modes import has_modes
-from sharding.optimizers.random_steps import seeded_globally
 from sharding.optimizers.restore_trial import SAMPLES, unsaved_attributes, with_saved_attributes
+from sharding.optimizers.whole_updates import seeded_globally
 from sharding.plan.optimizer_traits import Run, outer_traits, traits
 
 STEPS = 12

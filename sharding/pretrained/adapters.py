@@ -12,8 +12,7 @@ import numpy as np
 
 from sharding.config import ModelConfig
 from sharding.plan.partition import whole_stage
-from sharding.pretrained.files import INDEX, SINGLE, file_hash
-from sharding.pretrained.folders import ADAPTER_CONFIG
+from sharding.pretrained.files import ADAPTER_CONFIG, INDEX, SINGLE, file_hash
 from sharding.pretrained.hub import (
     HUB_NAME,
     PretrainedError,

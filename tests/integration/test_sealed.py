@@ -17,7 +17,7 @@ from checkpoint.load import load_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest
-from orchestrator.artifacts.trustee import by_files
+from orchestrator.artifacts.trustee import actions
 from orchestrator.artifacts.trustee.service import Trustee
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.testing.stub_crypto import StubCrypto, credential_of
@@ -211,19 +211,19 @@ def test_where_voters_may_lie_a_manifest_is_named_once_the_store_shows_it(tmp_pa
 def test_a_trustee_answers_by_files_and_also_a_request_that_precedes_its_manifest(trained: Training, tmp_path) -> None:
     with trained.world([1, 1], train={"steps": 6}) as world:
         world.run(10)
-        assert by_files.write_requests(trained.store, tmp_path / "asked") == 2
+        assert actions.write_requests(trained.store, tmp_path / "asked") == 2
         trained.serve(world)  # nobody answers in the store
         for number in (0, 1):
-            store = by_files.read_requests(tmp_path / "asked")
+            store = actions.read_requests(tmp_path / "asked")
             manifest, _ = newest_good(trained.store)
             usual = trained.trustee(number)
             trustee = Trustee(usual._folder, StoredRuns(store, trained.signatures), usual._policy, print)
             store.delete([manifest.id.manifest])
             trustee.answer_all()
-            assert by_files.write_answers(store, tmp_path / f"early-{number}") == 0
+            assert actions.write_answers(store, tmp_path / f"early-{number}") == 0
             store.put(manifest.id.manifest, manifest.to_bytes())
             trustee.answer_all()
             answers = tmp_path / f"answers-{number}"
-            assert by_files.write_answers(store, answers) == 2
-            by_files.post_answers(answers, trained.store)
+            assert actions.write_answers(store, answers) == 2
+            actions.post_answers(answers, trained.store)
         assert_resumed(world, 4)

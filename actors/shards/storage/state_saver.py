@@ -12,16 +12,18 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from actors.interface.spec import ParticipantSpec
+from actors.interface.spec import ParticipantSpec, step_setup
 from actors.shards.storage.live_tensors import LiveTensors, SharedReads
 from actors.shards.storage.rank_exchange import open_exchange
-from actors.shards.storage.stored_rounds import apply_stored_round
+from actors.steps.averaging.formats import decoded, format_of_step
 from actors.steps.recovery.chunk_fetch import state_chunk_size
+from actors.steps.shared.arrays import rank_ranges
 from actors.steps.shared.effects import ExportState, SaveSnapshot
 from checkpoint.format.errors import DivergedError
 from checkpoint.format.slices import TensorSlice
 from checkpoint.format.tensor_entry import all_finite
 from checkpoint.states.joint_state_file import write_state_jointly
+from checkpoint.states.round_file import RoundTerms, StoredRound, write_round
 from checkpoint.states.shared_state import StateMap
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from checkpoint.states.state_file import block_hashes, open_state, write_state
@@ -243,7 +245,7 @@ class StateSaver:
         try:
             self.load(state)
             for path in rounds:
-                apply_stored_round(self._engine, self._spec, self._rank, path)
+                _apply_stored_round(self._engine, self._spec, self._rank, path)
         except ValueError:
             if self._rank == 0:
                 path.unlink(missing_ok=True)
@@ -265,3 +267,26 @@ class StateSaver:
                 yield from found
 
         self._engine.load_named_state(tensors() if self._rank == 0 else None)
+
+
+# A founder stores each round's average instead of its state, which is fifteen times as large at four bits.
+
+
+def store_round(folder: SnapshotFolder, snapshot: SaveSnapshot) -> StoredRound:
+    """Write the round of a snapshot. Raises OSError and DamagedError."""
+    applied = snapshot.round
+    assert applied is not None
+    step = applied.before[1]
+    terms = RoundTerms(step, snapshot.commit - step, applied.elements, applied.replicas, applied.codec_learns)
+    place = (snapshot.timeline, snapshot.commit)
+    return StoredRound(folder.save_round(place, applied.before, lambda file: write_round(file, terms, applied.chunks)))
+
+
+def _apply_stored_round(engine: Any, spec: ParticipantSpec, rank: int, path: Path) -> None:
+    """Take a round's outer step again. Each rank checks the whole file, so that all of them fail alike."""
+    stored = StoredRound(path)
+    terms = stored.terms
+    format_ = format_of_step(step_setup(spec), spec.stage.index, terms.step, terms.elements, terms.replicas)
+    average = decoded(format_, map(stored.verified, range(len(stored.hashes))))
+    own = rank_ranges(terms.elements, spec.local.world_size)[rank]
+    engine.apply_round(average[own.start : own.stop], terms.step, terms.length, terms.codec_learns)

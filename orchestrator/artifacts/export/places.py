@@ -21,7 +21,7 @@ from orchestrator.artifacts.saved.places import nearby
 from orchestrator.artifacts.trustee.key_folder import own_public_key
 from orchestrator.artifacts.trustee.members import store_named
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
-from sharding.pretrained.folders import has_gguf, other_weights
+from sharding.pretrained.files import has_gguf, other_weights
 from sharding.pretrained.hub import hub_name_in
 
 REPORT = "report.json"

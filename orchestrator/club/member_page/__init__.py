@@ -7,14 +7,12 @@ club_view.py        the club as a member thinks of it
 activity.py         what it does now, and what it waits for
 command_routes.py   invite, add a file, choose a version, back up and export, each as a `tessera` command
 jobs.py             runs those commands, and keeps what they print
-chat_routes.py      the routes of the chat
-chats.py            changes conversations, and writes answers into them whether a browser watches or not
+chat_routes.py      the routes of the chat, which send a browser what is new in an answer
+chats.py            changes conversations, applies corrections, and writes answers whether a browser watches or not
 conversations.py    their files. They stay on this machine
 histories.py        which of them a visitor has
 corrections.py      what the member and each of her devices has corrected
-verdicts.py         shows in a conversation the corrections that still hold, and deletes them with it
 answering.py        asks this machine's gateway, and waits while a part of the model is off
-streaming.py        sends a browser what is new in an answer
 rendering.py        Markdown to HTML that is safe to show
 markdown_rules.py   keeps operators from becoming markup
 formulas.py         LaTeX to MathML

@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field, model_validator
 
 from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.migrations.conversations import current_conversation, move_named_conversations
+from orchestrator.club.migrations.conversations import current_conversation, move_named_conversations
 
 FOLDER = "chat.conversations"
 """The folder of the conversations, in a member's folder."""

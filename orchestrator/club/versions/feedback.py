@@ -9,14 +9,23 @@ import contextlib
 import io
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
-from orchestrator.club.versions.correction_length import CorrectionLength
+from orchestrator.artifacts.saved.saved_tokenizer import stored_tokenizer
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.data.config import DataConfig
 from orchestrator.data.formats.encodings import as_utf8
+from orchestrator.data.rows.conversations import Conversation
+from orchestrator.data.tokens.answers import ConversationEncoder
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.tokenised import TokenizerChoice
+from orchestrator.inference.gateway.long_chats import newest_turns
+from orchestrator.run.preparation.data_sizes import USUAL_LENGTH
 
 # In a member's folder.
 FOLDER = "chat.feedback"
@@ -24,6 +33,10 @@ CORRECTIONS = "corrections.jsonl"
 PAIRS = "pairs.jsonl"
 
 MAX_BYTES = 16 << 20
+
+Row = dict[str, Any]
+_TEMPLATE_TOKENS = 100
+"""What a template may write besides the turns, such as its own system prompt."""
 
 
 class Feedback:
@@ -165,3 +178,52 @@ def _item(line: str) -> dict[str, Any]:
         answers = {"better": better["content"], "worse": worse}
         return item | {"context": said, "asked": asked, "question": said[-1]} | answers
     return item
+
+
+# Keeps a correction or a choice short enough to be learned. A training run cuts a conversation at its end.
+
+
+class CorrectionLength:
+    """Measures with the tokenizer of the club in a member's folder. Its methods raise ValueError and OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._club = ClubFolder.at(folder)
+        settings = {} if self._club is None else self._club.notice.settings
+        wanted = max(USUAL_LENGTH, settings.get("train.seq_len", 0))
+        bounds = (settings.get("model.max_positions"), settings.get("model.sliding_window"), wanted)
+        self._limit: int = min(filter(None, bounds))
+        """The length that `train.seq_len=auto` grants any conversation."""
+
+    def fitted(self, row: Row) -> Row:
+        """Return a row of `Feedback` without as many of its oldest exchanges as is needed. Its system prompt stays."""
+        if len(json.dumps(row, ensure_ascii=False).encode(errors="replace")) + _TEMPLATE_TOKENS <= self._limit:
+            return row  # no token is shorter than a byte
+        key = "messages" if "messages" in row else "prompt"
+        roles = [turn["role"] for turn in row[key]]
+
+        def with_only(places: list[int]) -> Row:
+            return row | {key: [row[key][place] for place in places]}
+
+        places, _ = newest_turns(roles, lambda places: self._fits(with_only(places)))
+        shortened = with_only(places)
+        if not self._fits(shortened):
+            what = "The system prompt, this question" if "system" in roles else "This question"
+            raise ValueError(
+                f"{what} and its answer have more than {self._limit:,} tokens, which a training run would cut. "
+                "Ask more briefly, or shorten the answer."
+            )
+        return shortened
+
+    def _fits(self, row: Row) -> bool:
+        sides = [row["messages"]] if "messages" in row else [row["prompt"] + row[one] for one in ("chosen", "rejected")]
+        turns = ([{"role": one["role"], "content": one["content"]} for one in side] for side in sides)
+        return all(self._count(Conversation(one, [len(one) - 1], None, "The chat")) <= self._limit for one in turns)
+
+    @cached_property
+    def _count(self) -> Callable[[Conversation], int]:
+        data = DataConfig()
+        if self._club is not None:
+            hashed = self._club.notice.data.tokenizer_hash
+            data = DataConfig(tokenizer=stored_tokenizer(self._club.url, hashed), tokenizer_hash=hashed)
+        encoder = ConversationEncoder(ChatTokenizer(TokenizerChoice(data).make(())))
+        return lambda conversation: len(encoder.encode(conversation))

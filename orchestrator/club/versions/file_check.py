@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import chain, islice
 from pathlib import Path
 
 from rich.console import Console
@@ -16,12 +18,14 @@ from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.start import printable
 from orchestrator.club.versions.contributions import MAX_BYTES, MAX_WAITING, Contribution, Contributions, State
 from orchestrator.club.versions.feedback import Feedback
-from orchestrator.club.versions.portable import write_portable
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.files import TextFiles
 from orchestrator.data.errors import DataError
+from orchestrator.data.formats.formats import ARTICLES, MAILBOX, MESSENGER, PDF, POSTS, WHATSAPP, WORD
+from orchestrator.data.formats.reading import Reading
 from orchestrator.data.notes import Notes, Topic
-from orchestrator.data.rows.conversations import IS_PREFERENCE
+from orchestrator.data.rows.conversations import IS_PREFERENCE, Conversation, Document
 from orchestrator.data.rows.pairs import PAIR_FIELD
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.migrations.stored_settings import completed
@@ -31,6 +35,8 @@ from sharding.train_config import TrainConfig
 
 CHAT_TOKENS = 4096
 """A file is checked with rows of this length, since a later version may have longer ones than the last."""
+
+_REWRITTEN = frozenset(kind.name for kind in (MESSENGER, WHATSAPP, PDF, WORD, MAILBOX, ARTICLES, POSTS))
 
 
 def check_file(club: ClubFolder, path: Path, field: str, samples: int, console: Console) -> str:
@@ -150,3 +156,43 @@ def _show(club: ClubFolder, path: Path, name: str, field: str, samples: int, con
     for line in file_lines(found, replace(RunConfig(), data=data, train=train), name):
         _say(console, line)
     show_samples(tokens, min(samples * (1 + found.has_pairs), found.train_windows), console)
+
+
+# Writes what is learned of an export or a document as ordinary rows, for sending it to other people.
+#
+# Such a file has much that must stay at home: the account, phone numbers, pictures, comments and other branches. The
+# rows also need no further library, and no file of ratings beside them.
+
+
+def write_portable(source: Path, field: str, target: Path, notes: Notes) -> bool:
+    """Write the rows of a file as JSON Lines, and return True; or return False for an ordinary file.
+
+    `notes` receives what the rows lack. Raises DataError and OSError.
+    """
+    documents: Iterator[Document] = iter(TextFiles(str(source), field, Reading(notes=notes)))
+    try:
+        first = list(islice(documents, 1))
+    except DataError:
+        if _is_rewritten(notes):
+            raise
+        return False  # it may have pairs; if not, its own check says what is wrong
+    if not (first and _is_rewritten(notes)):
+        return False
+    with target.open("w", encoding="utf-8") as file:
+        file.writelines(json.dumps(_row(one), ensure_ascii=False) + "\n" for one in chain(first, documents))
+    return True
+
+
+def _is_rewritten(notes: Notes) -> bool:
+    is_export = bool(notes.total(Topic.EXPORTED) or notes.total(Topic.OF_EXPORT))
+    return is_export or any(kind in _REWRITTEN for kind, _, _ in notes.of(Topic.TAKEN))
+
+
+def _row(document: Document) -> dict[str, object]:
+    if not isinstance(document, Conversation):
+        return {"text": document.decode("utf-8", "replace")}
+    turns = [
+        turn | {"weight": 0} if turn["role"] == "assistant" and number not in document.answers else turn
+        for number, turn in enumerate(document.messages)
+    ]
+    return {"messages": turns}

@@ -5,7 +5,7 @@ The driver of each founding site keeps a *door*: a port at which it hands out or
 - `line.py`: the public line, which names the owner's key and the doors.
 - `door.py`: the queue, a pure state machine. `accounts.py` says who may enter.
 - `seating.py` tells the door how many machines the run can take, which it needs, and what each seat has brought.
-- `messages.py`, `port.py` and `client.py`: what travels, and its two ends. `link_readings.py` keeps the measured rates.
+- `messages.py`, `port.py` and `client.py`: what travels, and its two ends.
 - `service.py` connects them to the run, and `files.py` keeps what has to outlive a resume.
 
 A ticket from the door lasts for 30 days or until the run is resumed, even if its machine has no seat, and the tickets

@@ -9,11 +9,11 @@ import re
 import socket
 import threading
 import time
-from collections import ChainMap
+from collections import ChainMap, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from actors.interface.listen_address import AUTO
 from actors.interface.status import MeshStatus, ParticipantStatus
@@ -34,7 +34,10 @@ from orchestrator.environment.output.shareable import shareable
 from orchestrator.open_run.admission import preflight
 from orchestrator.open_run.admission.accounts import account_check
 from orchestrator.open_run.admission.bans import BanList
+from orchestrator.open_run.admission.client import is_conclusive
 from orchestrator.open_run.admission.door import (
+    CLEARLY_FASTER,
+    MAX_WAITING,
     Admitted,
     Applicant,
     Door,
@@ -46,7 +49,6 @@ from orchestrator.open_run.admission.door import (
 )
 from orchestrator.open_run.admission.files import DoorFiles, DoorNote, OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
-from orchestrator.open_run.admission.link_readings import LinkReadings
 from orchestrator.open_run.admission.look_alikes import skeletons
 from orchestrator.open_run.admission.messages import ANSWER, Answer, Request, Terms, frame, name_error
 from orchestrator.open_run.admission.port import DoorPort
@@ -70,6 +72,10 @@ CONVICTED = "convicted"
 """Marks a ban that a pardon lifts."""
 _RESERVED = re.compile(rf"{DOOR}[0-9lo]*(_.+-[0-9lo]+-[0-9a-flo]{{4}})?|founders")
 """The skeletons of the names of doors, of contributors' machines and of the founders' row. 0 is o, and 1 is l."""
+
+RECENT_S = 300.0
+"""A reading outweighs lower ones for this long."""
+MAX_SENT = 64
 
 
 @dataclass(frozen=True)
@@ -458,3 +464,48 @@ def _addresses(config: RunConfig, bound: str, port: int) -> list[str]:
     else:
         hosts = [(lan_host() or "127.0.0.1") if bound in ("0.0.0.0", "::") else bound]
     return [join_address(host, port) for host in dict.fromkeys(hosts)]
+
+
+# What a door concludes from its measurements of machines' links. Other traffic can only lower a rate.
+
+
+class _Reading(NamedTuple):
+    mbps: float = 0.0
+    until: float = 0.0
+    """When it stops being recent."""
+
+
+class LinkReadings:
+    """Keeps the best recent rate of each direction, for the machines that were measured last."""
+
+    def __init__(self) -> None:
+        self._links: dict[tuple[str, str], list[_Reading]] = {}
+        """Account and machine -> its uplink and its downlink."""
+        self._sent: deque[tuple[str, _Reading]] = deque(maxlen=MAX_SENT)
+        """The newest rates at which the door has sent, each with the receiver's address."""
+
+    def of(self, request: Request) -> tuple[float, float]:
+        """Return the Mbit/s up and down of the machine that asks; 0 for what was not measured."""
+        up, down = self._links.get((request.key, request.machine), [_Reading()] * 2)
+        return up.mbps, down.mbps
+
+    def note(self, now: float, request: Request, source: str, up_mbps: float, down_mbps: float) -> float:
+        """Take a measurement, and return the downlink; 0 if the door's own busy uplink may have set that rate."""
+        if down_mbps and is_conclusive(request.padding, up_mbps, down_mbps):
+            self._sent.append((source, _Reading(down_mbps, now + RECENT_S)))
+        to_others = max((one.mbps for to, one in self._sent if to != source and now < one.until), default=0.0)
+        is_doubtful = 0 < down_mbps < up_mbps and to_others < CLEARLY_FASTER * down_mbps
+        believed_mbps = 0.0 if is_doubtful else down_mbps
+        # A short measurement may have seen a burst. It counts only until the next one.
+        until = now + RECENT_S if is_conclusive(request.padding, up_mbps, believed_mbps) else now
+        rates = (up_mbps, up_mbps if is_doubtful else down_mbps)  # in doubt, the uplink alone decides
+        key = (request.key, request.machine)
+        known = self._links.pop(key, [_Reading()] * 2)
+        self._links[key] = [_better(now, old, _Reading(mbps, until)) for old, mbps in zip(known, rates, strict=True)]
+        if len(self._links) > MAX_WAITING:
+            del self._links[next(iter(self._links))]
+        return believed_mbps
+
+
+def _better(now: float, old: _Reading, new: _Reading) -> _Reading:
+    return max((one for one in (old, new) if now < one.until), default=new)

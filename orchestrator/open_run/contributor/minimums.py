@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from actors.interface.spec import ParticipantSections
-from actors.shards.home_fit import fitting_choice, least_shortages
+from actors.open_run.home_fit import fitting_choice, least_shortages
 from actors.shards.memory_fit import FreeMemory
 from actors.transport.security.vouchers import Voucher
 from checkpoint.storage.free_space import free_bytes

@@ -6,7 +6,7 @@
     records/START.json          the genesis of each start of the run (`public_genesis.py`)
     records/START-N.jsonl       its decisions, in segments that only grow (`segments.py`)
     state.json                  what the writer needs to go on without reading the records again
-    accounts/N.json             the part of that state that has stopped changing (`account_files.py`)
+    accounts/N.json             the part of that state that has stopped changing (`writer.py`)
 
 `publisher.py` is the driver's thread, which calls `writer.py`. `check.py` is `tessera verify` for such a folder. Both
 count credit with `standings.py`. `health.py` is `tessera status` for it.

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 from actors.interface.spec import ParticipantSections
-from actors.shards.home_fit import home_memory, open_stages_by_size
+from actors.open_run.home_fit import home_memory, open_stages_by_size
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.disk_use import home_disk
 from orchestrator.planning.figures import participant_figures

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.interface.spec import ParticipantSections
-from actors.shards.home_fit import home_memory
+from actors.open_run.home_fit import home_memory
 from actors.shards.memory_fit import member_memory, without_bf16
 from actors.steps.consensus.planned_route import MOST_FLOWING_PARTS
 from actors.steps.open_run import settings as open_settings

@@ -57,9 +57,9 @@ from orchestrator.run.checkpoints.carried_over import (
     with_trained_length,
 )
 from orchestrator.run.checkpoints.earlier_checkpoints import with_earlier_checkpoints
-from orchestrator.run.checkpoints.given_up import follows_choice, given_up
 from orchestrator.run.checkpoints.held_out import about_validation, held_out_after
 from orchestrator.run.checkpoints.own_training import differences, is_same_training
+from orchestrator.run.checkpoints.store_choice import follows_choice, given_up
 from orchestrator.run.ending.errors import AlreadyFinishedError
 from orchestrator.run.participants.site_tickets import checked_roster
 from sharding.plan.steering import LAST_STEP, MIX, described

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 
 from rich.console import Console
@@ -56,7 +56,6 @@ from orchestrator.run.preparation.data_sizes import (
 )
 from orchestrator.run.preparation.data_summary import beginning, data_lines, overlap_lines
 from orchestrator.run.preparation.left_out import has_its_fingerprint, with_left_out
-from orchestrator.run.preparation.new_architecture import new_model_lines, vocabulary_lines
 from orchestrator.run.preparation.new_tokens import with_new_tokens
 from orchestrator.run.preparation.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
 from orchestrator.run.preparation.separator import with_found_separator, with_separator
@@ -68,7 +67,10 @@ from orchestrator.run.preparation.start_notes import (
 )
 from orchestrator.run.preparation.unused_settings import is_of_run, replaced_settings, unused_settings, unused_with_data
 from orchestrator.run.slurm.job import slurm_run_id
+from orchestrator.telemetry.format.architecture import architecture_lines
+from orchestrator.telemetry.format.text import count
 from sharding.codecs.narrow_boundaries import model_boundaries
+from sharding.plan.presets import parameter_count
 
 NO_PLAIN_LLAMA = (
     "With `transform` above 6x, this model will be no plain Llama: its export has a modelling file, which transformers "
@@ -140,7 +142,7 @@ def founding_notes(asked: RunConfig, config: RunConfig) -> list[str]:
 
 def _method_lines(config: RunConfig) -> list[str]:
     """Return what the codec and the rounds mean for the model."""
-    lines = [*new_model_lines(config), *rounding_lines(config)]
+    lines = [*_new_model_lines(config), *rounding_lines(config)]
     if model_boundaries(config.model, config.codec, config.layout):
         lines.append(NO_PLAIN_LLAMA)
     return [*lines, *round_notes(config), *method_notes(config)]
@@ -310,3 +312,29 @@ def _with_data(config: RunConfig, data: RunData) -> RunConfig:
         data=dataclasses.replace(config.data, fingerprint=data.fingerprint, tokenizer_hash=data.tokenizer_hash),
     )
     return with_custom_codec(with_model_share(config))  # its parameters may depend on the vocabulary
+
+
+# What the start of a run says about a model that `model.config` describes.
+
+
+def _new_model_lines(config: RunConfig) -> Iterator[str]:
+    """Yield what is trained; nothing for any other model."""
+    model = config.model
+    if model.generic is None or model.is_pretrained or not config.site.trains:
+        return
+    yield (
+        f"The model is a new {model.generic.class_name} of {count(parameter_count(model))} parameters, for text only "
+        "and with a head that is not tied to its embedding."
+    )
+    yield from architecture_lines(model)
+
+
+def vocabulary_lines(config: RunConfig, ids: int) -> Iterator[str]:
+    """Yield a warning if a tokenizer with this many ids leaves most of the model's unused. Raises ConfigError."""
+    rows = config.model.vocab_size
+    found = f"data.tokenizer={config.data.tokenizer} has {ids:,} ids, and the model {rows:,}"
+    remedy = "name the model's own tokenizer, or set model.vocab_size=0 to fit the model to this one"
+    if ids > rows:
+        raise ConfigError(f"{found}: {remedy}.")
+    if 2 * ids <= rows:
+        yield f"Warning: {found}, most of which are never used: {remedy}."

@@ -32,7 +32,7 @@ from orchestrator.telemetry.ledger.ledger_index import index_of
 from orchestrator.telemetry.ledger.serving_file import RunIdentity, counted_requests
 from orchestrator.telemetry.report.report import MAX_EVENTS, Report
 from orchestrator.telemetry.report.snapshot import Position, restore_snapshot, save_snapshot
-from orchestrator.telemetry.report.thinned_series import MAX_POINTS
+from orchestrator.telemetry.report.step_series import MAX_POINTS
 from orchestrator.telemetry.sinks.base import OutputDelayedError
 from sharding.plan.pairs import NO_TALLY, PairTally
 

@@ -32,8 +32,7 @@ from orchestrator.telemetry.incidents.evaluations import Evaluated
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.sinks.base import OutputDelayedError, OutputFailedError
 from orchestrator.telemetry.sinks.recorder import record_from
-from orchestrator.telemetry.sinks.wandb_files import has_steps, offline_files
-from orchestrator.telemetry.sinks.wandb_steps import StepLog
+from orchestrator.telemetry.sinks.wandb_steps import StepLog, has_steps, offline_files
 from sharding.plan.steering import Change
 
 log = logging.getLogger("tessera.telemetry")

@@ -11,8 +11,7 @@ import torch
 from actors.shards.shard import Shard
 from actors.shards.storage import live_tensors
 from actors.shards.storage.part_saver import _with_empty_averages, saved_inventory
-from actors.shards.storage.state_saver import snapshot_folder
-from actors.shards.storage.stored_rounds import store_round
+from actors.shards.storage.state_saver import snapshot_folder, store_round
 from actors.steps.averaging import rounding
 from actors.steps.averaging.allreduce import AllReduce
 from actors.steps.averaging.formats import RoundedFormat, decoded

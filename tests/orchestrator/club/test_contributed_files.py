@@ -8,10 +8,8 @@ import pytest
 
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.versions.contributions import Contributions, State
-from orchestrator.club.versions.correction_length import CorrectionLength
-from orchestrator.club.versions.feedback import CORRECTIONS, Feedback
-from orchestrator.club.versions.file_check import offer_file
-from orchestrator.club.versions.portable import write_portable
+from orchestrator.club.versions.feedback import CORRECTIONS, CorrectionLength, Feedback
+from orchestrator.club.versions.file_check import offer_file, write_portable
 from orchestrator.data.config import DataConfig, MixedSource
 from orchestrator.data.notes import Notes
 from orchestrator.data.samples.source import OpenTokens

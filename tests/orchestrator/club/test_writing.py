@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from orchestrator.cli.main import main
-from orchestrator.club.writing.questions import Statement, statements, write_questions
+from orchestrator.club.writing.writer import Statement, statements, write_questions
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import open_corpus
 from orchestrator.inference.evaluation.subjects import LocalSubject

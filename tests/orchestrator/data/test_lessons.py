@@ -10,9 +10,9 @@ import pytest
 
 from actors.interface.counted_tokens import StepSamples, plain_ids
 from actors.steps.shared.shard_jobs import Purpose
+from orchestrator.club.versions.learned_rows import Knowledge
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.data.lessons.knowledge import Knowledge
 from orchestrator.data.lessons.lesson import REPEATS, Lesson
 from orchestrator.data.lessons.scores import Scores
 from orchestrator.data.samples.microbatches import FirstSample

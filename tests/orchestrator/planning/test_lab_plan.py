@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.shards.home_fit import home_memory
+from actors.open_run.home_fit import home_memory
 from benchmarks.open.predicted import SHIPPED, mixed_crowd
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load

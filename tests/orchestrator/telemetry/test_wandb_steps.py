@@ -17,7 +17,7 @@ from orchestrator.config.loading import load
 from orchestrator.environment.output.files import Journal
 from orchestrator.telemetry.sinks import wandb_sink
 from orchestrator.telemetry.sinks.base import OutputDelayedError
-from orchestrator.telemetry.sinks.wandb_files import logged_rows
+from orchestrator.telemetry.sinks.wandb_steps import logged_rows
 from tests.offline_wandb import offline_rows
 from tests.orchestrator.telemetry import runs
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from sharding.config import ModelConfig
-from sharding.model.capped_head import CappedHead
+from sharding.model.generic_stage import CappedHead
 from sharding.model.head import Head
 from sharding.parallel.group import ALONE
 from sharding.parts import known_names

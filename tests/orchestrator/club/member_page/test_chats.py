@@ -11,14 +11,14 @@ import urllib.request
 import pytest
 
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.member_page.chat_routes import Changes
 from orchestrator.club.member_page.chats import MAX_OPEN
 from orchestrator.club.member_page.conversations import Answer, Conversation, Conversations
 from orchestrator.club.member_page.corrections import Corrections
 from orchestrator.club.member_page.rendering import rendered
 from orchestrator.club.member_page.server import RunNow
-from orchestrator.club.member_page.streaming import Changes
+from orchestrator.club.migrations.conversations import current_conversation
 from orchestrator.club.versions.contributions import Contributions, State
-from orchestrator.migrations.conversations import current_conversation
 from tests.orchestrator.club.member_page.conftest import opened
 from tests.orchestrator.inference.gateway.support import CONTEXT, until
 from tests.releases.conftest import FOLDER

@@ -25,10 +25,9 @@ from orchestrator.open_run.admission.client import DoorClient, NoDoorError
 from orchestrator.open_run.admission.door import account_id
 from orchestrator.open_run.admission.files import OwnerFiles
 from orchestrator.open_run.admission.line import PublicLine
-from orchestrator.open_run.admission.link_readings import RECENT_S, LinkReadings
 from orchestrator.open_run.admission.messages import MAX_PADDING, read_request
 from orchestrator.open_run.admission.seating import room
-from orchestrator.open_run.admission.service import DoorService, contributors_settings
+from orchestrator.open_run.admission.service import RECENT_S, DoorService, LinkReadings, contributors_settings
 from orchestrator.open_run.contributor.account import own_account
 from orchestrator.run.participants.invitations import write_invitation
 from tests.ports import free_ports

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from checkpoint.format.errors import StoreError
-from orchestrator.open_run.public_page import account_files, check, html, writer
-from orchestrator.open_run.public_page.account_files import MAX_RECENT, AccountFiles
+from orchestrator.open_run.public_page import check, html, writer
 from orchestrator.open_run.public_page.folder import PageFolder
 from orchestrator.open_run.public_page.standings import Account, Standings, Start
+from orchestrator.open_run.public_page.writer import MAX_RECENT, AccountFiles
 from tests.orchestrator.open_run.public_page.open_run import ADA, BEN, OpenRun
 from tests.orchestrator.open_run.public_page.test_writer import WatchedFolder, is_proven, summary, tokens
 
@@ -83,7 +83,7 @@ def test_the_state_has_only_the_accounts_and_forfeits_that_have_changed(tmp_path
 
 @pytest.mark.parametrize("failing", ["accounts/00001.json", "state.json"])
 def test_filed_accounts_are_counted_once_after_a_failed_upload(run, monkeypatch, failing):
-    monkeypatch.setattr(account_files, "MAX_RECENT", 2)
+    monkeypatch.setattr(writer, "MAX_RECENT", 2)
     folder = WatchedFolder(run.page)
     page = run.writer(folder)
     run.train(2)
