@@ -25,7 +25,6 @@ from checkpoint.sealing import mailbox
 from checkpoint.storage.bundles import Bundle, keep_only
 from checkpoint.storage.holding_marks import marked_holdings, stored_marks
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.dealer import Dealer
 from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.artifacts.trustee.rules import Policy
 from orchestrator.artifacts.trustee.service import Trustee
@@ -49,6 +48,7 @@ from orchestrator.club.network.asking import NETWORK, Network
 from orchestrator.club.network.mail import Courier, exchange_with_bucket
 from orchestrator.club.people.news import News
 from orchestrator.club.people.routine import sign_routine
+from orchestrator.club.trustees.dealer import Dealer
 from orchestrator.club.versions.contributions import Contributions
 from orchestrator.club.versions.room import delete_forgotten
 from orchestrator.club.versions.shared_text import DISK_SHARE, has_room, tokens_of, unpack_tokens

@@ -17,17 +17,21 @@ from checkpoint.format.holdings import Holdings
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import SealTerms
 from checkpoint.format.strict_json import MalformedError
-from checkpoint.load import load_first_keys, load_named_manifest
-from checkpoint.resealing import charters_after, present_keys
+from checkpoint.load import load_first_keys, load_keys, load_named_manifest
+from checkpoint.resealing import (
+    chains_from,
+    charters_after,
+    present_keys,
+    stored_dealings,
+)
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import CHARTER
+from checkpoint.sealing.charter import CHARTER, chain_rank
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.folder_watch import FolderWatch
 from checkpoint.storage.holding_marks import marked_holdings
 from checkpoint.storage.store import FileInfo, Store
-from orchestrator.artifacts.trustee.dealer import DEALER, keys_for_dealer
 from orchestrator.artifacts.trustee.key_folder import KeyFolder, TrusteeError
 from orchestrator.artifacts.trustee.rules import (
     Policy,
@@ -48,6 +52,9 @@ LOCAL_POLL_S = 0.3
 REMOTE_POLL_S = 5.0
 QUIET_POLL_S = 1.0
 """The same for a folder to which no request has come lately."""
+DEALER = "charter "
+"""The prefix of the `KeyRequest.run` of a dealer, before the hash of the charter. Its `decision` names the dealing to
+open."""
 
 
 class TooEarlyError(Exception):
@@ -351,3 +358,25 @@ def answer_until(ended: threading.Event, trustees: Sequence[Answerer]) -> None:
             ended.wait(pause_s)
         else:
             ended.wait(QUIET_POLL_S)
+
+
+def keys_for_dealer(store: Store, request: KeyRequest, manifest: Manifest) -> KeySet | Refusal | None:
+    """Return the keys of which a dealer gets a trustee's shares. None while a file is missing. Raises CheckpointError.
+
+    It gets those of its seat in the newest charter that the checkpoint's trustees or their successors have signed.
+    """
+    assert manifest.seal is not None
+    chain = next(iter(chains_from(store, manifest.seal)), ())
+    named = request.run.removeprefix(DEALER)
+    if named not in (one.digest for one in chain[1:]) or not chain_rank(chain)[1]:  # the host alone deals nothing
+        return None
+    seat = chain[-1].seat(request.asker)
+    if named != chain[-1].digest or seat is None:
+        return Refusal("the newest charter gives this machine no seat, or is another one")
+    if not request.decision:
+        return load_keys(store, manifest).of_layers(seat.layers)
+    first = load_first_keys(store, manifest)
+    with contextlib.suppress(StopIteration):
+        dealing = next(one for one in stored_dealings(store, first) if one.digest.encode() == request.decision)
+        return dealing.applied(first, chain[-1]).of_layers(seat.layers)
+    return None

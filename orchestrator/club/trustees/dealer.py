@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 
@@ -13,24 +12,18 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_first_keys, load_keys, load_manifest
 from checkpoint.resealing import (
     Dealing,
-    chains_from,
     has_trustees_of,
     opened_keys,
     post_dealing,
     post_opened,
-    stored_dealings,
 )
 from checkpoint.sealing import mailbox
-from checkpoint.sealing.charter import Charter, chain_rank
+from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.sealing.requests import Answers, KeyRequest
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import Store
-from orchestrator.artifacts.trustee.rules import Refusal
-
-DEALER = "charter "
-"""The prefix of the `KeyRequest.run` of a dealer, before the hash of the charter. Its `decision` names the dealing to
-open."""
+from orchestrator.artifacts.trustee.service import DEALER
 
 
 @dataclass
@@ -148,25 +141,3 @@ def _is_opened(answers: Answers, before: KeySet) -> bool:
 
 def _rotations(numbers: list[int], count: int) -> Iterator[list[int]]:
     return ((numbers * 2)[first : first + count] for first in range(len(numbers)))
-
-
-def keys_for_dealer(store: Store, request: KeyRequest, manifest: Manifest) -> KeySet | Refusal | None:
-    """Return the keys of which a dealer gets a trustee's shares. None while a file is missing. Raises CheckpointError.
-
-    It gets those of its seat in the newest charter that the checkpoint's trustees or their successors have signed.
-    """
-    assert manifest.seal is not None
-    chain = next(iter(chains_from(store, manifest.seal)), ())
-    named = request.run.removeprefix(DEALER)
-    if named not in (one.digest for one in chain[1:]) or not chain_rank(chain)[1]:  # the host alone deals nothing
-        return None
-    seat = chain[-1].seat(request.asker)
-    if named != chain[-1].digest or seat is None:
-        return Refusal("the newest charter gives this machine no seat, or is another one")
-    if not request.decision:
-        return load_keys(store, manifest).of_layers(seat.layers)
-    first = load_first_keys(store, manifest)
-    with contextlib.suppress(StopIteration):
-        dealing = next(one for one in stored_dealings(store, first) if one.digest.encode() == request.decision)
-        return dealing.applied(first, chain[-1]).of_layers(seat.layers)
-    return None
