@@ -11,9 +11,7 @@ from rich.console import Console
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.output.standard_streams import can_ask
 from orchestrator.migrations.consents import agreed_lines
-from sharding.config import ModelConfig
 from sharding.parts import UsedPart, find_part
-from sharding.sections import Sections
 
 CONSENT = "allowed-block"
 """The file that records the consent in the participant's folder, a line for each part, so that a command that starts
@@ -42,11 +40,6 @@ def check_parts(parts: Sequence[UsedPart], folder: Path, allowed: str, console: 
         names = ",".join(dict.fromkeys(part.name for part in asked))
         raise ConfigError(f"{what} To let that code run on this machine, add {flag} {names}.")
     path.write_text("\n".join(map(" ".join, parts)))
-
-
-def check_consent(model: ModelConfig, folder: Path, allowed: str, console: Console) -> None:
-    """Raise ValueError unless all custom parts that are layers of a model may run here."""
-    check_parts(Sections(model=model).custom_parts, folder, allowed, console)
 
 
 def _agrees(what: str, console: Console) -> bool:

@@ -162,20 +162,6 @@ def replace_command(
         end_command(training.folder, system.clock)
 
 
-@contextlib.contextmanager
-def hosted_site(
-    config: RunConfig,
-    training: Training,
-    expect: int,
-    console: Console,
-    note: Callable[[str], None],
-    given: frozenset[str] = frozenset(),
-) -> Iterator[RunConfig]:
-    """Yield the config with which the host's driver starts; see `HostCommand`. Raises ValueError, OSError."""
-    with HostCommand(config, training, HostOptions(expect=expect), console, note, given).site() as started:
-        yield started
-
-
 class HostCommand:
     """Carries out the effects of `HostLife`. Its methods raise ValueError and OSError.
 

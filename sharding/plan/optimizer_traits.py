@@ -144,13 +144,6 @@ def checkpoint_values(run: Run, stage: StageSpec) -> int:
     return common_values(run.model, stage, run.averaging) + inner.state_values(run.model, stage) + training_weights
 
 
-def with_optimizer(config: OptimizerConfig, name: str) -> OptimizerConfig:
-    """Return the config with another optimizer, and without what belongs to its present one."""
-    if name == config.name:
-        return config
-    return replace(config, name=name, options={}, source_hash="", description={})
-
-
 def unpriced(run: Run) -> list[str]:
     """Return the settings that name optimizers whose effect on the loss nobody has measured."""
     found = []

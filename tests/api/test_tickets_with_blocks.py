@@ -74,7 +74,7 @@ def test_a_terminal_is_asked(run: RunConfig, tmp_path: Path, monkeypatch, answer
     monkeypatch.setattr(sys, "stdin", io.StringIO(answer))
     screen = io.StringIO()
     try:
-        consent.check_consent(run.model, tmp_path, "", PlainConsole(file=screen, width=200))
+        consent.check_parts(run.custom_parts, tmp_path, "", PlainConsole(file=screen, width=200))
     except ValueError:
         assert not agrees
     assert (tmp_path / consent.CONSENT).exists() == agrees and run.model.block_hash[:12] in screen.getvalue()

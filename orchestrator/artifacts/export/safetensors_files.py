@@ -19,7 +19,7 @@ from checkpoint.format.slices import DTYPE_BYTES
 from checkpoint.storage.atomic_file import fsync_handle
 from sharding.pretrained.files import INDEX, SINGLE
 from sharding.pretrained.published import parameter_names, published_tensor
-from sharding.pretrained.stored import StoredTensor, TensorSource, stored_tensors
+from sharding.pretrained.stored import StoredTensor, TensorSource
 from sharding.pretrained.value_types import QUANTIZED
 
 Floats = npt.NDArray[np.float32]
@@ -68,11 +68,6 @@ def widened(values: npt.NDArray[Any]) -> Floats:
     if values.dtype == np.uint16:
         return (values.astype(np.uint32) << 16).view(np.float32)
     return values.astype(np.float32, copy=False)
-
-
-def read_weights(path: Path) -> dict[str, Weight]:
-    """Return the tensors of a file that have one of TYPES. The caller has compared the file with its hash."""
-    return weights_of(stored_tensors(path))
 
 
 def weights_of(stored: Mapping[str, StoredTensor]) -> dict[str, Weight]:

@@ -12,11 +12,9 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.padding import padding_after, padding_remark
 from orchestrator.telemetry.format.text import count, duration, loss, margins
 from orchestrator.telemetry.profile.run_profile import RunProfile
-from orchestrator.telemetry.report.pace import RECENT, Pace
+from orchestrator.telemetry.report.pace import Pace
 from orchestrator.telemetry.report.report import Report
 
-RECENT_STEPS = RECENT
-"""Steps over which speed and remaining time are measured."""
 MAX_LOSSES = 1000
 """Beyond this many losses, every second one is dropped."""
 
