@@ -14,13 +14,12 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from actors.transport.connections.arrivals import Arrival, Arrivals
 from actors.transport.connections.intake import Intake
 from actors.transport.connections.messages import Hello, Refusal, Tunnelled
 from actors.transport.connections.peer_usage import PeerUsage
 from actors.transport.emulation.shaper import Shaper
 from actors.transport.security.tls import GOSSIP, peer_id_of
-from actors.transport.streams.receiving import PieceReceiver
+from actors.transport.streams.receiving import Arrival, Arrivals, PieceReceiver
 from actors.transport.wire.errors import IdentityError, WireError
 from actors.transport.wire.frame import build, new_payload, split_payload
 from actors.transport.wire.parser import BUFFER_BYTES, FrameParser, StripedFrame
