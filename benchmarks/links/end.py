@@ -39,6 +39,8 @@ RUN_ID = "links"
 PING_S = 0.05
 TIMED_READS = 17
 """One of this many reads of a TLS record is timed. Timing all would slow the receiver."""
+LONG_RECORD_BYTES = 64 << 10
+"""`cryptography` keeps the lock for short records."""
 SENDER = 0
 RECEIVER = 1
 REGISTRY = MessageRegistry()
@@ -241,10 +243,14 @@ def time_unlocked_calls(meter: Meter) -> None:
     new_cipher = records.AESGCM
     take_socket = records.RecordSocket.__init__
 
+    def timed_if_long(call: Callable[..., int]) -> Callable[..., int]:
+        timed = meter.timed(call)
+        return lambda nonce, data, *others: (timed if len(data) >= LONG_RECORD_BYTES else call)(nonce, data, *others)
+
     def timed_cipher(key: bytes) -> SimpleNamespace:
         cipher = new_cipher(key)
         return SimpleNamespace(
-            encrypt_into=meter.timed(cipher.encrypt_into), decrypt_into=meter.timed(cipher.decrypt_into)
+            encrypt_into=timed_if_long(cipher.encrypt_into), decrypt_into=timed_if_long(cipher.decrypt_into)
         )
 
     class TimedSocket(socket.socket):
