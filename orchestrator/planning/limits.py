@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from orchestrator.planning.layouts.forecasts import PlannedLayout
-from orchestrator.planning.layouts.link_rates import HOST_BYTES_PER_S
+from orchestrator.planning.layouts.link_rates import SERIAL_BYTES_PER_S, host_rate
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.planned_step import PlannedStep
 
@@ -54,8 +54,10 @@ class Resource(StrEnum):
     BANDWIDTH = "bandwidth"
     NETWORK = "lab's network"
     """Between a node and its site's link, or its site's other nodes."""
-    PROCESSOR = "processor"
-    """The cores that encrypt and copy a node's traffic."""
+    CORES = "CPU cores"
+    """They encrypt and copy a node's traffic."""
+    GIL = "GIL"
+    """The serial part of that work."""
     RELAY = "relay"
     WINDOWS = "TCP windows"
     LATENCY = "latency"
@@ -65,7 +67,8 @@ class Resource(StrEnum):
     @property
     def carries_traffic(self) -> bool:
         """Whether it bounds the bytes between stages, so that more work for each byte would make up for it."""
-        return self in (Resource.BANDWIDTH, Resource.NETWORK, Resource.PROCESSOR, Resource.RELAY, Resource.WINDOWS)
+        of_host = (Resource.CORES, Resource.GIL)
+        return self in (Resource.BANDWIDTH, Resource.NETWORK, Resource.RELAY, Resource.WINDOWS, *of_host)
 
 
 @dataclass(frozen=True)
@@ -104,8 +107,10 @@ def _link_resource(planned: PlannedLayout, participants: Sequence[PlannedPartici
     site = machine.site
     reached = planned.step.replicas[planned.members.index(limit.participant)].connection
     rate, line = (reached.up, machine.connection.up) if limit.uplink else (reached.down, machine.connection.down)
-    if math.isclose(rate, HOST_BYTES_PER_S):
-        return Resource.PROCESSOR
+    if math.isclose(rate, SERIAL_BYTES_PER_S):
+        return Resource.GIL
+    if math.isclose(rate, host_rate(machine)):
+        return Resource.CORES
     if rate >= 0.99 * line:
         return Resource.BANDWIDTH
     if site and math.isclose(rate, site.network.up):

@@ -38,7 +38,7 @@ from orchestrator.planning.machines.known_cards import (
     gpu_named,
     training_flops,
 )
-from orchestrator.planning.machines.participant import PlannedParticipant, Site
+from orchestrator.planning.machines.participant import PlannedParticipant, Site, cores_beside
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.two_stages import MUCH_FASTER
 from sharding.config import LayoutConfig
@@ -102,6 +102,8 @@ class Offer:
     """How these cards will share its stage. None: as the cut chooses."""
     bus_gbps: Annotated[float, Interval(ge=0, le=1e5)] = 0.0
     """The bus bandwidth between them; 0 if it is not known."""
+    cores: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
+    """The CPU cores that Slurm has given its job on this node; 0 outside a job."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,6 +160,7 @@ def own_offer(config: RunConfig, name: str) -> Offer:
     rates = [rate for rate in (config.limits.up_mbps, config.emulate.up_mbps) if rate]
     offered = 1 << 50 if local.ignore_memory_estimate else int(USABLE_MEMORY * memory)
     offer = Offer(name, name, device[:80], offered, flops, min(rates, default=0.0), on_gpu, downloads=downloads)
+    offer = replace(offer, cores=int(os.environ.get("SLURM_CPUS_ON_NODE") or 0))
     if on_gpu:
         beside = None if local.ignore_memory_estimate else int(USABLE_MEMORY * free.machine)
         offer = replace(offer, has_bf16=free.has_bf16, machine_bytes=beside)
@@ -320,6 +323,7 @@ def _machines(config: RunConfig, offers: Sequence[Offer]) -> list[PlannedPartici
             disk=math.inf if offer.disk_bytes is None else offer.disk_bytes,
             downloads=offer.downloads,
             has_4_bits=offer.has_4_bits,
+            free_cores=cores_beside(max(1, offer.cards), offer.cores),
         )
         if offer.on_gpu and offer.cards:
             machine = _as_box(config, offer, machine)

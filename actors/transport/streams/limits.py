@@ -17,8 +17,10 @@ MAX_STREAMS_IN_ALL = 256
 WINDOW_BYTES = 2_900_000
 """The bytes that one TCP connection carries per round trip, with the default buffers of Linux."""
 
-CORE_S_PER_GB = 1.8
-"""Processor seconds to send or to receive 10**9 bytes over streams. They are spread over the cores."""
-SERIAL_CORE_S_PER_GB = 0.3
-"""The part of `CORE_S_PER_GB` that holds the GIL, with large messages. With messages of 1 MiB it is up to twice this.
-"""
+CORE_S_PER_GB = 1.4
+"""Processor seconds to send or to receive 10**9 bytes of activations. They are spread over the cores."""
+SERIAL_CORE_S_PER_GB = 0.15
+"""The part of `CORE_S_PER_GB` that holds the GIL."""
+CHUNK_CORE_S_PER_GB = 1.8
+CHUNK_SERIAL_CORE_S_PER_GB = 0.3
+"""These two are the same for averages, whose messages have 1 MiB."""

@@ -239,6 +239,7 @@ class LayoutForecasts:
         self.participants = participants = [_within_host(machine) for machine in participants]
         self._has_own_lines = are_independent(participants)
         self._has_boxes = any(machine.box for machine in participants)
+        self._free_cores = min((machine.free_cores for machine in participants), default=math.inf)
         self._config = config
         self._sections = StepSections(**StepSections.taken_from(config))
         self._trained = self.costs.parameters
@@ -385,7 +386,7 @@ class LayoutForecasts:
 
     def _least_averaging_s(self, stage: StageSpec, replicas: int = 2) -> float:
         """Return how long a replica's processor works on an average."""
-        return self._rounding_s(stage) or exact_average_s(replicas) * self._trained(stage)
+        return self._rounding_s(stage) or exact_average_s(replicas, self._free_cores) * self._trained(stage)
 
     def fits_message(self, microbatch_size: int) -> bool:
         """Whether the activation of a microbatch is small enough for a message."""
@@ -510,7 +511,7 @@ class LayoutForecasts:
 
 
 def _within_host(machine: PlannedParticipant) -> PlannedParticipant:
-    connection = within_host(machine.connection)
+    connection = within_host(machine.connection, machine)
     return machine if connection is machine.connection else dataclasses.replace(machine, connection=connection)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from actors.steps.open_run.settings import has_flowing_rounds
 from actors.steps.shared.setup import StepSections
-from actors.transport.streams.limits import CORE_S_PER_GB, SERIAL_CORE_S_PER_GB
+from actors.transport.streams.limits import CHUNK_CORE_S_PER_GB, CHUNK_SERIAL_CORE_S_PER_GB
 from orchestrator.planning.steps.planned_step import allreduce_share
 from sharding.plan.memory import FP32
 from sharding.sections import Sections
@@ -18,8 +18,6 @@ ROWS_S = 0.3e-9
 """For each byte that a rank sends to another stage, it copies its rows to shared memory before it computes on."""
 HOST_UPDATE_S = 1.5e-9
 """An update in the machine's memory: a third of that on one core, measured, as four threads share the memory's bus."""
-HOST_CORES = 4
-"""The cores that a participant is assumed to have free for its links and its averages."""
 SUMMING_S = 7e-9
 """The sums, hashes and events of an exact average, measured on a CPU core. They are spread over the cores."""
 SERIAL_SUMMING_S = 1.6e-9
@@ -46,11 +44,11 @@ WRITE_S = 40e-9
 LOAD_S = 21e-9
 
 
-def exact_average_s(replicas: int) -> float:
+def exact_average_s(replicas: int, free_cores: float) -> float:
     """Return a replica's time for an exact average on links without a limit. Its sums and its traffic overlap."""
     wire_gb = 2 * allreduce_share(replicas) * FP32 / 1e9  # sent and received
-    serial_s = SERIAL_SUMMING_S + wire_gb * SERIAL_CORE_S_PER_GB
-    return max(serial_s, (SUMMING_S + wire_gb * CORE_S_PER_GB) / HOST_CORES)
+    serial_s = SERIAL_SUMMING_S + wire_gb * CHUNK_SERIAL_CORE_S_PER_GB
+    return max(serial_s, (SUMMING_S + wire_gb * CHUNK_CORE_S_PER_GB) / free_cores)
 
 
 def flowing_average_s(bits: int) -> float:

@@ -14,13 +14,15 @@ from actors.transport.streams.limits import (
     SERIAL_CORE_S_PER_GB,
     WINDOW_BYTES,
 )
-from orchestrator.planning.layouts.host_time import HOST_CORES
 from orchestrator.planning.machines.participant import PlannedParticipant, Site
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
 
 # Between stages and in averages, a participant receives as much as it sends. So each direction gets half of its host.
-HOST_BYTES_PER_S = 1e9 / max(SERIAL_CORE_S_PER_GB, CORE_S_PER_GB / HOST_CORES) / 2
+SERIAL_BYTES_PER_S = 1e9 / SERIAL_CORE_S_PER_GB / 2
+"""What the GIL of a participant allows in each direction, however many cores it has."""
+CORE_BYTES_PER_S = 1e9 / CORE_S_PER_GB / 2
+"""What each free core encrypts and copies in each direction."""
 RELAY_BYTES_PER_S = 1.1e9
 """What the one thread of `tessera relay` passes on for all links together, on a core of 2 GHz."""
 
@@ -28,11 +30,17 @@ Stages = Sequence[Sequence[PlannedParticipant]]
 """The replicas of each stage."""
 
 
-def within_host(connection: HomeConnection) -> HomeConnection:
-    """Return a connection that is no faster than a participant can encrypt, hash and copy."""
-    if max(connection.up, connection.down) <= HOST_BYTES_PER_S:
+def host_rate(machine: PlannedParticipant) -> float:
+    """Return the most bytes/s that a participant moves in each direction, over all its links."""
+    return min(SERIAL_BYTES_PER_S, machine.free_cores * CORE_BYTES_PER_S)
+
+
+def within_host(connection: HomeConnection, machine: PlannedParticipant) -> HomeConnection:
+    """Return a connection of a participant that is no faster than it can encrypt and copy."""
+    most = host_rate(machine)
+    if max(connection.up, connection.down) <= most:
         return connection
-    return replace(connection, up=min(connection.up, HOST_BYTES_PER_S), down=min(connection.down, HOST_BYTES_PER_S))
+    return replace(connection, up=min(connection.up, most), down=min(connection.down, most))
 
 
 def window_rate(round_trip_s: float, connections: int = MAX_STREAMS) -> float:
@@ -42,7 +50,7 @@ def window_rate(round_trip_s: float, connections: int = MAX_STREAMS) -> float:
 
 def line_rate(machine: PlannedParticipant) -> float:
     """Return the bytes/s that a machine exchanges with its like at other sites, in its slower direction."""
-    line = within_host(machine.connection)
+    line = within_host(machine.connection, machine)
     rate = min(line.up, line.down, _links_rate(machine, [machine]))
     return min(rate, RELAY_BYTES_PER_S / 2) if _is_relayed(machine) else rate
 
@@ -102,7 +110,7 @@ def _connections(users: Sequence[tuple[PlannedParticipant, float, Sequence[_Flow
     found = []
     for (machine, share, flows), outside in zip(users, leaving, strict=True):
         site = machine.site
-        own = within_host(site.network if site else machine.connection)
+        own = within_host(site.network if site else machine.connection, machine)
         sent = sum(flow.sent for flow in flows)
         received = sum(flow.received for flow in flows)
         if not (sent and received):

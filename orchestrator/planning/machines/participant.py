@@ -13,6 +13,10 @@ USUAL_STAY_S = 4 * 3600.0
 """Half of the contributors are assumed to leave within this time."""
 USUAL_TIME_SHARE = 0.7
 """The share of its time for which each lab is assumed to have its cards, if no site states one."""
+USUAL_FREE_CORES = 4
+"""The cores that a participant is assumed to have for its links and its averages, if nothing is known of it."""
+CORES_A_CARD = 4
+"""The cores that a lab's Slurm job asks for with each GPU."""
 CLUSTER_LINK = HomeConnection.of_mbps(1000, 1000, 2)
 """No link inside a cluster is slower than this one, or has a longer delay."""
 
@@ -87,6 +91,8 @@ class PlannedParticipant:
     """Its cards, if the plan chooses how they share a stage. Otherwise its devices count as one."""
     site: Site | None = None
     """Its `connection` is then the whole line of the site."""
+    free_cores: float = USUAL_FREE_CORES
+    """The cores for its links and its averages; see `cores_beside`."""
 
     @property
     def is_lab(self) -> bool:
@@ -106,8 +112,19 @@ class PlannedParticipant:
             flops=share * self.flops,
             memory=share * self.memory,
             machine_memory=share * self.machine_memory,
+            free_cores=share * self.free_cores,
             card=card and Card(share * card.flops, share * card.fp32_flops, share * card.bytes_per_s),
         )
+
+
+def cores_beside(gpus: int, cores: int | None) -> int:
+    """Return the cores of a node that are left when the process of each GPU, or of a processor's stage, has one.
+
+    If `cores` is not known, a node with several GPUs has those that its Slurm job would ask for.
+    """
+    if not cores:
+        return max(USUAL_FREE_CORES, (CORES_A_CARD - 1) * gpus)
+    return max(1, cores - gpus)
 
 
 def span_the_internet(machines: Sequence[PlannedParticipant]) -> bool:

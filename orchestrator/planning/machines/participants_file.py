@@ -31,7 +31,7 @@ from orchestrator.planning.machines.known_cards import (
     training_flops,
     usable_gib,
 )
-from orchestrator.planning.machines.participant import USUAL_STAY_S, Lab, PlannedParticipant, Site
+from orchestrator.planning.machines.participant import USUAL_STAY_S, Lab, PlannedParticipant, Site, cores_beside
 from orchestrator.planning.steps.connections import HomeConnection
 
 MAX_PARTICIPANTS = 10_000
@@ -506,6 +506,7 @@ def _participant(
         machine_memory=(entry.main_memory_gib or math.inf) * 2**30,
         stay_s=entry.stay_hours * HOUR_S,
         box=_box(entry),
+        free_cores=cores_beside(entry.gpus, None),
     )
     if entry.gpu is None:
         if entry.device == "gpu" or (entry.device is None and flops >= FASTEST_CPU):

@@ -32,10 +32,8 @@ _BOUNDS = {
     Resource.BUS: ("The GPUs of {machine} compute or, mostly, wait for their bus", "More bandwidth would not help."),
     Resource.BANDWIDTH: ("The link of {machine} to the other labs is busy", "More bandwidth would help."),
     Resource.NETWORK: ("The link of {machine} to its lab's network is busy", "See its site's network_mbps."),
-    Resource.PROCESSOR: (
-        "The processor of {machine} encrypts and copies its traffic",
-        "More bandwidth would not help.",
-    ),
+    Resource.CORES: ("The CPU cores of {machine} encrypt and copy its traffic", "More cores would help."),
+    Resource.GIL: ("The traffic of {machine} holds Python's GIL", "More bandwidth or cores would not help."),
     Resource.RELAY: ("The relay passes on the traffic of {machine}", "Direct links would help."),
     Resource.WINDOWS: ("The TCP windows of {machine} are full", "Only a shorter round trip would help."),
     Resource.LATENCY: ("The stages wait for messages on their way", "More bandwidth would not help."),
@@ -46,7 +44,8 @@ _BOUNDS = {
 _TOO_SLOW = {
     Resource.BANDWIDTH: "the bandwidth is too low for these GPUs",
     Resource.NETWORK: "a lab's own network is too slow for these GPUs",
-    Resource.PROCESSOR: "the nodes' processors cannot encrypt and copy the traffic of these GPUs fast enough",
+    Resource.CORES: "the nodes have too few CPU cores to encrypt and copy the traffic of these GPUs",
+    Resource.GIL: "the serial part of Tessera's traffic is too slow for these GPUs",
     Resource.RELAY: "the relay is too slow for these GPUs",
     Resource.WINDOWS: "the round trips are too long for the TCP windows",
 }

@@ -35,7 +35,8 @@ _RESOURCES = {
     Resource.GPUS: "compute",
     Resource.BUS: "the bus between the GPUs",
     Resource.NETWORK: "the site's own network, for the traffic",
-    Resource.PROCESSOR: "encrypting and copying the traffic",
+    Resource.CORES: "the CPU cores, for the traffic",
+    Resource.GIL: "Python's GIL, for the traffic",
     Resource.RELAY: "the relay, for the traffic",
     Resource.WINDOWS: "the TCP windows",
 }

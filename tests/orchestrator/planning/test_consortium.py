@@ -345,7 +345,7 @@ def test_labs_of_unequal_size_get_cuts_and_the_plan_shows_only_these(tmp_path):
     plan = plan_of(tmp_path, unequal((0.7, f"{BOX}, {BOX}"), *[(0.7, BOX)] * 3), *CUTS)
     text = printed(plan)
     assert "4 labs with 5 nodes" in text and "does not count" not in text
-    assert re.search(r"^all labs .* compute", text, re.MULTILINE) and re.search(r"^b, c, d ", text, re.MULTILINE)
+    assert re.search(r"^a, b, c .* compute", text, re.MULTILINE) and re.search(r"^b, c, d ", text, re.MULTILINE)
     assert "microbatches" not in text.partition("The lab alone:")[0] and "One step" not in text
     shares = re.search(r"shares of the model: a (\S+) %, b", text)
     assert 40 < float(shares[1]) <= 52.1, "the share counts both nodes"

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from actors.shards.memory_fit import FreeMemory
 from actors.transport.streams.limits import MAX_STREAMS, WINDOW_BYTES
 from orchestrator.config.loading import load
+from orchestrator.planning import offers
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
-from orchestrator.planning.layouts.link_rates import HOST_BYTES_PER_S, averaging_connections, pipeline_connections
+from orchestrator.planning.layouts.link_rates import (
+    CORE_BYTES_PER_S,
+    SERIAL_BYTES_PER_S,
+    averaging_connections,
+    pipeline_connections,
+)
 from orchestrator.planning.machines.participant import PlannedParticipant, Site
+from orchestrator.planning.offers import _machines, own_offer
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
 
@@ -41,10 +51,29 @@ def test_all_relayed_links_share_the_relay():
     assert uplinks(*labs) == pytest.approx([1.1e9 / 6, 1.1e9 / 3, 1.1e9 / 3, 1.1e9 / 6])
 
 
-def test_a_simulated_step_is_no_faster_than_its_hosts_move_the_bytes():
+def step_with_cores(*cores, layers=(1, 1), groups=((0,), (1,))):
+    machines = [replace(machine(1e12, 0.0), free_cores=count) for count in cores]
+    return LayoutForecasts(load(None, ["model.vocab_size=256"]), machines).step(RunLayout(layers, groups, 1, 8))
+
+
+def test_a_participant_moves_more_with_each_core_until_its_gil_is_busy():
+    rates = [replica.connection.up for cores in ((2, 6), (64, 128)) for replica in step_with_cores(*cores).replicas]
+    assert rates == pytest.approx([2 * CORE_BYTES_PER_S, 6 * CORE_BYTES_PER_S, SERIAL_BYTES_PER_S, SERIAL_BYTES_PER_S])
+
+
+def test_an_average_is_faster_with_more_cores_until_the_gil_is_busy():
+    steps = [step_with_cores(cores, cores, layers=(2,), groups=((0, 1),)) for cores in (1, 4, 64, 128)]
+    one, four, many, more = (step.forecast().seconds for step in steps)
+    assert one > four > many == more
+
+
+def test_a_job_offers_the_cores_that_slurm_has_given_it(monkeypatch):
     config = load(None, ["model.vocab_size=256"])
-    step = LayoutForecasts(config, [machine(1e12, 0.0)] * 2).step(RunLayout((1, 1), ((0,), (1,)), 1, 8))
-    assert [replica.connection.up for replica in step.replicas] == [HOST_BYTES_PER_S] * 2
+    monkeypatch.setattr(offers, "measured_device", lambda *_: ("CPU", 1e11, FreeMemory(1 << 33, (), False), False))
+    monkeypatch.delenv("SLURM_CPUS_ON_NODE", raising=False)
+    at_home = own_offer(config, "ann")
+    monkeypatch.setenv("SLURM_CPUS_ON_NODE", "48")
+    assert [one.free_cores for one in _machines(config, [at_home, own_offer(config, "bob")])] == [4, 47]
 
 
 def test_neighbours_at_one_site_spare_its_line_and_others_share_it():
