@@ -17,7 +17,9 @@ SUBWORD_IDS = 32_000
 def sized_model(config: RunConfig) -> ModelConfig:
     """Return the model with a vocabulary size: the real one is only known when the corpus has been read."""
     model = config.model
+    if model.vocab_size:
+        return model
     usual = PRESETS[config.model.preset].get("vocab_size")
     other = usual if isinstance(usual, int) and usual else SUBWORD_IDS
     assumed = {"bytes": BYTE_IDS, "bpe": config.data.vocab_size}.get(config.data.tokenizer, other)
-    return dataclasses.replace(model, vocab_size=model.vocab_size or assumed)
+    return dataclasses.replace(model, vocab_size=assumed)

@@ -39,6 +39,8 @@ SIZES = (1.0, 0.7)
 """The models that are planned, relative to the best by the law alone. A smaller one may fit without recomputation."""
 _SIZES_OF_BOXES = (1.0, 0.9, 0.8, 0.7)
 """The speed of a box jumps where its gradients or its optimizer begin to fit, so more models are tried."""
+_MOST_JUMP = 1.15
+"""A model in between is assumed to be at most this many times as good as the better one of those beside it."""
 
 
 @dataclass(frozen=True)
@@ -79,12 +81,21 @@ def best_alone(
     closed = _among_friends(replace(plan.chosen, codec=plan.config.codec))
     has_boxes = any(machine.is_lab for machines in choices for machine in machines)
     models = [plan.costs.model] if keeps_run else _models(plan, _SIZES_OF_BOXES if has_boxes else SIZES)
-    trainings = [
-        _Training(plan, ways, machines, keeps_batch=keeps_run)
-        for machines in choices
-        for model in models
-        for ways in _ways_to_fit(replace(closed, model=model), machines)
-    ]
+
+    def trainings_of(machines: Sequence[PlannedParticipant], some: Iterable[ModelConfig]) -> list[_Training]:
+        groups = (ways for model in some for ways in _ways_to_fit(replace(closed, model=model), machines))
+        return [_Training(plan, ways, machines, keeps_batch=keeps_run) for ways in groups]
+
+    # The smallest and the largest model show which divisions of the cards are worth trying with those in between.
+    between = models[1:-1]
+    outer = [model for model in models if model not in between]
+    by_choice = [trainings_of(machines, outer) for machines in choices]
+    trainings = [training for own in by_choice for training in own]
+    if between:
+        least = [min(training.rough_seconds() for training in own) for own in by_choice]
+        for machines, seconds in zip(choices, least, strict=True):
+            if seconds <= _MOST_JUMP * min(least):
+                trainings += trainings_of(machines, between)
     if len(trainings) > FINALISTS:
         trainings = sorted(trainings, key=_Training.rough_seconds)[:FINALISTS]
     best = None
@@ -215,7 +226,7 @@ class _Training:
         self._ways = ways
         self._keeps_batch = keeps_batch or ways[0].model.is_pretrained
         # Searching takes most of the time, and the best placements hardly depend on what is tried below.
-        self._placements = best_placements(ways[-1], machines, PLACEMENTS)
+        self._placements = _distinct(best_placements(ways[-1], machines, PLACEMENTS), machines)
         self._known: dict[tuple[int, int, str], _Estimate] = {}
 
     def rough_seconds(self) -> float:
@@ -256,6 +267,16 @@ class _Training:
         config = replace(config, averaging=replace(config.averaging, bits=bits))
         step_s = least_estimate(config, self.machines, placements)
         return _Estimate(step_s * _tokens(self._plan, config) / step_tokens(config), config)
+
+
+def _distinct(placements: Mapping[Placement, int], machines: Sequence[PlannedParticipant]) -> dict[Placement, int]:
+    """Return the placements without those that only exchange equal machines."""
+    kinds = [replace(machine, name="") for machine in machines]
+    found: dict[object, Placement] = {}
+    for placement in placements:
+        groups = tuple(tuple(kinds[number] for number in group) for group in placement.groups)
+        found.setdefault((placement.layers, groups), placement)
+    return {placement: placements[placement] for placement in found.values()}
 
 
 def _with_batch(config: RunConfig, microbatches: int) -> RunConfig:

@@ -100,7 +100,6 @@ class BoxCosts:
         self._run = costs.sections
         self._sequences = self._run.train.num_microbatches * self._run.train.microbatch_size
         self._schedule = schedule_of(self._run.train)
-        self._choices = cache(partial(Box.choices, model=self._run.model, rows_together=self._run.train.rows_together))
         self._local = cache(self._local_with)
         self._train = cache(self._train_with)
         self._layout = cache(partial(replace, self._run.layout))
@@ -145,7 +144,7 @@ class BoxCosts:
 
         # Estimating memory takes long, so the ways are tried in the order of a bound, and only while that may win.
         if sequences not in known.hoped:
-            choices = self._choices(machine.box, sequences=sequences)
+            choices = _choices(machine.box, self._run.model, sequences, self._run.train.rows_together)
             known.hoped[sequences] = sorted(
                 (self._hoped(stage, machine, way, sequences) for way in choices), key=cost_s
             )
@@ -274,6 +273,9 @@ class BoxCosts:
         own_tokens = -(-load.sequences // local.data_parallel) * run.train.seq_len
         host_s = ROWS_S * own_tokens * self._costs.without_memory(stage).sent
         return BoxUse(degrees, kernels_s + bus_s + host_s, bus_s, step_s, seconds(traffic.step), on_card, fits=True)
+
+
+_choices = lru_cache(maxsize=256)(Box.choices)
 
 
 @lru_cache(maxsize=32)

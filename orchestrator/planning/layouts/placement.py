@@ -110,8 +110,11 @@ class PlacementSearch:
         self._down = np.array([one.connection.down for one in participants])
         self._placeable: Sequence[int] = range(len(participants))
         self._known: dict[tuple[int, ...], Floats] = {}
-        kinds: dict[PlannedParticipant, int] = {}
-        self._kinds = [kinds.setdefault(replace(one, name=""), len(kinds)) for one in participants]
+        self._fitting: dict[tuple[int, ...], npt.NDArray[np.bool_]] = {}
+        kinds: dict[tuple[PlannedParticipant, bool], int] = {}
+        # No rate depends on which site a machine is at.
+        anonymous = ((replace(one, name="", site=None), one.is_lab) for one in participants)
+        self._kinds = [kinds.setdefault(kind, len(kinds)) for kind in anonymous]
         self._cuts: dict[Groups, Sequence[int]] = {}
         """The best layers by the kinds of machines in each stage. Most trials only exchange equal ones."""
 
@@ -197,9 +200,9 @@ class PlacementSearch:
 
     def rates(self, stage: StageSpec) -> Floats:
         """Return the tokens/s of every participant in a stage; `TOO_LARGE` for those that it does not fit."""
-        key = (stage.stages, len(stage.layers), stage.embedding, stage.head, *layer_kinds(self._model, stage))
-        if self._device_rates is not None:  # an early stage holds more microbatches, and so recomputes more
-            key += (stage.index,)
+        kind = (stage.stages, len(stage.layers), stage.embedding, stage.head, *layer_kinds(self._model, stage))
+        # An early stage holds more microbatches, and so recomputes more.
+        key = kind if self._device_rates is None else (*kind, stage.index)
         if key not in self._known:
             cost = self._cost(stage)
             rates = self._flops / cost.flops if self._device_rates is None else self._device_rates(stage)
@@ -210,7 +213,9 @@ class PlacementSearch:
             fits &= rates > 0
             fits &= not stage.embedding or len(stage.layers) >= self._first
             if self._fits is not None and fits.any():
-                fits &= self._fits(stage)
+                if kind not in self._fitting:
+                    self._fitting[kind] = self._fits(stage)
+                fits &= self._fitting[kind]
             self._known[key] = np.where(fits, rates, TOO_LARGE)
         return self._known[key]
 

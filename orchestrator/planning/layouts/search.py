@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import Family, families
@@ -247,7 +248,8 @@ def has_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) ->
     forecasts = forecasts_for(config, participants)
     if isinstance(searched := _searched(config, forecasts), LabPlacements):
         return _least_with_lab(config, participants, searched, fastest=True) < math.inf
-    return any(_least_estimate(config, forecasts, [one]) < math.inf for one in searched.coarse())
+    placements = chain(searched.further, searched.coarse())  # the first ones are there already
+    return any(_least_estimate(config, forecasts, [one]) < math.inf for one in placements)
 
 
 def unsplit_estimate(config: RunConfig, participants: Sequence[PlannedParticipant]) -> float:

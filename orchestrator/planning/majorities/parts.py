@@ -49,7 +49,7 @@ class Part:
     """By the first block and the end of the range. It is infinite for a range that does not fit."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class LabParts:
     """The ways in which a lab appears in a pipeline: once, or twice."""
 

@@ -7,7 +7,7 @@ that are served, that is all on which the rest of the pipeline depends. So one p
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache
 
@@ -51,7 +51,7 @@ class Pipelines:
     def __init__(self, parts: Sequence[LabParts], holdings: Holdings) -> None:
         labs, blocks = holdings.shape
         self._labs = labs
-        self._moves = [move for lab, own in enumerate(parts) for move in _moves(lab, own, holdings[lab])]
+        self._moves = [move for lab, own in enumerate(parts) for move in _moves(lab, own, holdings[lab].tobytes())]
         self._reached = np.full((3**labs, blocks + 1), math.inf)
         self._reached[0, 0] = 0.0
         if self._moves:
@@ -64,19 +64,21 @@ class Pipelines:
         """Make every move from every state. Those of a level do not depend on each other, and are made at once."""
         widest = max(len(move.positions) for move in self._moves)
         positions = np.zeros((len(self._moves), widest), dtype=np.int64)
-        costs = np.full((len(self._moves), widest, widest), math.inf)
+        costs = np.full((widest, len(self._moves), widest), math.inf)  # numpy reduces the first axis fastest
         for number, move in enumerate(self._moves):
             width = len(move.positions)
             positions[number, :width] = move.positions
-            costs[number, :width, :width] = move.costs
+            costs[:width, number, :width] = move.costs
         offsets = np.array([move.offset for move in self._moves])
         batch = max(1, _BATCH_VALUES // widest**2)
         for level in _levels(self._labs, tuple((move.lab, move.before) for move in self._moves)):
             for first in range(0, len(level), batch):
                 states, moves = level[first : first + batch].T
-                sums = costs[moves]
-                sums += self._reached[states[:, None], positions[moves], None]
-                np.minimum.at(self._reached, ((states + offsets[moves])[:, None], positions[moves]), sums.min(1))
+                places = positions[moves]
+                sums = costs.take(moves, axis=1)
+                sums += self._reached[states, places.T][:, :, None]
+                targets = (states + offsets[moves])[:, None] * self._reached.shape[1] + places
+                np.minimum.at(self._reached.reshape(-1), targets.ravel(), sums.min(0).ravel())
 
     def ranges(self, labs: int) -> list[tuple[Part, int, int]]:
         """Return the parts of a set's best pipeline, each with its first block and its end. There must be one."""
@@ -97,17 +99,22 @@ class Pipelines:
         return found[::-1]
 
 
-def _moves(lab: int, parts: LabParts, held: npt.NDArray[np.bool_]) -> Iterator[_Move]:
+@lru_cache(maxsize=64)  # a trial of the search leaves most labs as they were
+def _moves(lab: int, parts: LabParts, row: bytes) -> list[_Move]:
+    """Return the moves of a lab, given its row of the holdings."""
+    held = np.frombuffer(row, dtype=np.bool_)
     if not held.any():
-        return
+        return []
     positions = np.flatnonzero(np.append(held, False) | np.append(False, held))
     lacking = np.append(0, np.cumsum(~held))[positions]
     ways = [(_UNUSED, _ALL, parts.whole)]
     if parts.halves is not None:
         ways += [(_UNUSED, _HALF, parts.halves[0]), (_HALF, _ALL, parts.halves[1])]
+    moves = []
     for before, after, part in ways:
         costs = np.where(lacking[:, None] == lacking, part.costs[positions[:, None], positions], math.inf)
-        yield _Move(lab, before, after, part, positions, costs)
+        moves.append(_Move(lab, before, after, part, positions, costs))
+    return moves
 
 
 @cache
