@@ -13,13 +13,11 @@ import yaml
 
 from orchestrator.config.loading import given_keys, load
 from orchestrator.environment.installation.run_configs import MIXED_CROWD, OPEN_PARTICIPANTS, RUN_CONFIGS
-from orchestrator.planning.break_even import paying_uplink
 from orchestrator.planning.closed_run import differing_settings
 from orchestrator.planning.figures import DAY_S
-from orchestrator.planning.gain import Gain, days_to_loss, gain_over_lab
 from orchestrator.planning.lab_alone import lab_alone
 from orchestrator.planning.lab_needs import lab_needs
-from orchestrator.planning.outlook import lab_outlook
+from orchestrator.planning.outlook import Gain, days_to_loss, gain_over_lab, lab_outlook, paying_uplink
 from orchestrator.planning.planner import make_plan
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.text.sentences import best_settings

@@ -81,9 +81,9 @@ def _open_study(given: argparse.Namespace) -> dict[str, float]:
 
 
 def _designs(given: argparse.Namespace, cache: ResultCache, deadline: float) -> dict[str, float]:
+    from benchmarks.quality.open_run.display import loss_table, plot, sample_table
     from benchmarks.quality.open_run.figures import figures_of
     from benchmarks.quality.open_run.study import finished, train_missing
-    from orchestrator.planning.trial.display import loss_table, plot, sample_table
     from orchestrator.planning.trial.results import Results
 
     scale = study_scale(given.width or WIDTH)

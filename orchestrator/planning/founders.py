@@ -11,9 +11,9 @@ from actors.interface.spec import ParticipantSections
 from actors.shards.memory_fit import holder_memory
 from actors.transport.emulation.shaping import OVERHEAD
 from orchestrator.planning.figures import participant_figures
+from orchestrator.planning.layouts.lab_placement import link_mbps, peak_tflops
 from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
 from orchestrator.planning.layouts.placement import stages_of
-from orchestrator.planning.machines.at_the_door import link_mbps, peak_tflops
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.telemetry.format.text import count, flops, layers, share, size
 from sharding.plan.partition import StageSpec

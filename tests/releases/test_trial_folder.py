@@ -13,8 +13,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.planning.trial.arms import tried_config
 from orchestrator.planning.trial.prices import with_trial
-from orchestrator.planning.trial.results import Trained
-from orchestrator.planning.trial.results_file import read_results
+from orchestrator.planning.trial.results import Trained, read_results
 from tests.releases.conftest import FOLDER
 
 

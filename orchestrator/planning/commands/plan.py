@@ -44,7 +44,7 @@ def _declare_plan(commands: Commands) -> None:
 
 def _plan(options: argparse.Namespace, console: Console) -> int:
     from orchestrator.config.loading import given_keys
-    from orchestrator.planning.text.output import show_plan
+    from orchestrator.planning.text.terminal import show_plan
     from orchestrator.planning.trial.prices import with_trial
     from tessera.dry_run import print_settings
     from tessera.own_parts import for_planning, with_parts

@@ -20,12 +20,15 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.steps.recovery.rebalance import LACKING
+from actors.transport.emulation.shaping import OVERHEAD
+from orchestrator.config.public import PublicConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.candidates import REPLICA_GROWTH, STAGE_GROWTH, pools_of, spread
 from orchestrator.planning.layouts.forecasts import RunLayout
 from orchestrator.planning.layouts.open_forecasts import OpenForecasts
 from orchestrator.planning.layouts.placement import Floats, Groups, Placement, stages_of
-from orchestrator.planning.machines.at_the_door import is_admitted
+from orchestrator.planning.machines.known_cards import GEFORCE_SHARE
+from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID
 from orchestrator.planning.steps.planned_step import UNLIMITED
 from orchestrator.planning.worth.reached_loss import step_tokens
@@ -363,3 +366,18 @@ def _lend(cut: _Cut, groups: list[list[int]]) -> None:
         groups[target].append(groups[source].pop())
         sums[source] = left
         sums[target] += rates[target, machine]
+
+
+def link_mbps(machine: PlannedParticipant) -> float:
+    """Return the slower direction of its link, in Mbit/s on the wire."""
+    return round(min(machine.connection.up, machine.connection.down) * OVERHEAD * 8e-6, 3)
+
+
+def peak_tflops(machine: PlannedParticipant) -> float:
+    """Return about the speed of its largest matrix products."""
+    return (machine.card.flops if machine.card else machine.flops / GEFORCE_SHARE) / 1e12
+
+
+def is_admitted(machine: PlannedParticipant, public: PublicConfig) -> bool:
+    """Whether it has the run's minimums."""
+    return link_mbps(machine) >= public.min_up_mbps and peak_tflops(machine) >= public.min_tflops

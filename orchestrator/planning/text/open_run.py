@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from orchestrator.planning.break_even import UPLINKS_MBPS
 from orchestrator.planning.figures import DAY_S
-from orchestrator.planning.gain import Gain
 from orchestrator.planning.improvements import Improvement
 from orchestrator.planning.lab_alone import LabAlone
 from orchestrator.planning.lab_needs import GIB, ContributorNeeds, LabNeeds
-from orchestrator.planning.outlook import LabOutlook
+from orchestrator.planning.outlook import UPLINKS_MBPS, Gain, LabOutlook
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.worth.reached_loss import priced
 from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_settings

@@ -1,25 +1,33 @@
-"""Lays out a plan for a terminal: its sentences, its tables, and a picture of one step."""
+"""Prints a plan: its sentences, its tables, and a picture of one step. Progress goes to stderr, and not to stdout."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import sys
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
-from rich.console import Group, RenderableType
+from rich.console import Console, Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
 from actors.steps.shared.shard_jobs import JobKind
+from orchestrator.config.run_config import RunConfig
+from orchestrator.environment.output.console import PlainConsole
+from orchestrator.environment.output.files import dump, plain
 from orchestrator.planning.consortium import LabsOutlook, labs_outlook
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.site_placement import sites_of
 from orchestrator.planning.outlook import lab_outlook
+from orchestrator.planning.planner import make_plan
 from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.queue_gain import UsedCut
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.text.labs import labs_rows, labs_settings
 from orchestrator.planning.text.open_run import outlook_rows, verdict
+from orchestrator.planning.text.plan_json import plan_json
 from orchestrator.planning.text.sentences import (
     best_settings,
     chat_speed,
@@ -43,6 +51,39 @@ WIDTH = 68
 """Characters of a whole step."""
 MAX_ROWS = 16
 FORWARD, BACKWARD, LINKS, WAITING, AVERAGING, AGREEING = "░█~·=-"
+
+
+def show_plan(
+    config: RunConfig,
+    participants: str,
+    tokens: float,
+    *,
+    as_json: bool,
+    console: Console,
+    arguments: Sequence[str] = (),
+    given: Collection[str] | None = None,
+    fastest: bool = False,
+) -> int:
+    """Print the result of `make_plan`, as text or as JSON, and return the exit code. Raises ConfigError."""
+    with _shown_progress(PlainConsole(stderr=True)) as notify:
+        plan = make_plan(config, participants, tokens, arguments, given, fastest=fastest, notify=notify)
+        result = dump(plain(plan_json(plan, notify))) if as_json else render_plan(plan, notify)
+    if as_json:
+        sys.stdout.write(str(result))
+    else:
+        console.print(result)
+    return 0
+
+
+@contextmanager
+def _shown_progress(console: Console) -> Iterator[Notify]:
+    """Show the phases on a line that disappears at the end, or in a log file as one line each."""
+    if console.is_terminal:
+        with console.status("Planning") as status:
+            yield status.update
+        return
+    began = time.monotonic()
+    yield lambda phase: console.print(f"{time.monotonic() - began:3.0f} s  {phase} ...")
 
 
 def render_plan(plan: RunPlan, notify: Notify = silent) -> RenderableType:

@@ -19,13 +19,12 @@ from orchestrator.config.sized_model import BYTE_IDS, sized_model
 from orchestrator.planning.trial.scale import Scale, multiple_of_8, small_model, trained_interval
 from sharding.codecs.coefficients.table_size import LISTED
 from sharding.codecs.formats import BF16_BITS, Direction, message_format, sent_channels
-from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
-from sharding.plan.optimizer_traits import INNER, outer_traits, traits
+from sharding.config import AveragingConfig, ModelConfig
+from sharding.plan.optimizer_traits import outer_traits, traits
 
-RATES = {name: rate for name in INNER if (rate := traits(OptimizerConfig(name=name)).unit_rate)}
-"""The rate at which a search begins, times the root of the width. A large model's would hardly train a small one."""
 FIRST_RATE = 0.075
-"""The same for an optimizer that states none."""
+"""The rate at which a search begins, times the root of the width, for an optimizer that states no `unit_rate`. A large
+model's would hardly train a small one."""
 ROTARY_BASE_PER_TOKEN = 4.0
 """With the base of a long context, most channels of a small head would not turn within a row."""
 MOST_MICROBATCH_TOKENS = 8192

@@ -9,8 +9,7 @@ import jinja2
 from rich.table import Column, Table
 from rich.text import Text
 
-from orchestrator.planning.trial.display import worth_with_range
-from orchestrator.planning.trial.results import Compared, Results
+from orchestrator.planning.trial.results import Compared, Results, Trained
 from orchestrator.telemetry.format.text import size
 
 LEFT = 64
@@ -117,3 +116,18 @@ def _round_numbers(least: float, most: float) -> list[float]:
     first = max(number for number in numbers if number < least)
     last = min(number for number in numbers if number > most)
     return [number for number in numbers if first <= number <= last]
+
+
+def worth_with_range(results: Results, trained: Trained) -> str:
+    """Return a worth, and how far chance could move it; nothing if it cannot be judged."""
+    worth = results.worth(trained)
+    if worth is None:
+        return ""
+    low = results.worth(trained, results.noise)
+    high = results.worth(trained, -results.noise)
+    return str(worth) if low == high else f"{worth} ({low} to {high})"
+
+
+def printable_sample(trained: Trained) -> str:
+    """Return what a model writes as one line, without control characters."""
+    return "".join(filter(str.isprintable, " ".join(trained.sample.split())))

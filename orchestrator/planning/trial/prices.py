@@ -7,8 +7,7 @@ from dataclasses import replace
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.migrations.subspace import has_subspace
 from orchestrator.planning.trial.arms import Role, custom_methods, described_settings, tried_config, tried_methods
-from orchestrator.planning.trial.results import Results
-from orchestrator.planning.trial.results_file import read_results
+from orchestrator.planning.trial.results import Results, read_results
 from orchestrator.planning.trial.scale import trained_interval
 from orchestrator.planning.worth.prices import MEASURED, Prices, Thinning, local_steps_of, thinning_of, two_bit_factor
 from orchestrator.planning.worth.reached_loss import priced

@@ -23,8 +23,7 @@ from orchestrator.environment.output.files import write_atomic
 from orchestrator.planning.trial.arms import Arm, Role, check_can_try
 from orchestrator.planning.trial.budget import estimated_minutes, largest_within
 from orchestrator.planning.trial.candidates import Candidate
-from orchestrator.planning.trial.comparison import comparison_plot, comparison_table
-from orchestrator.planning.trial.display import printable_sample
+from orchestrator.planning.trial.comparison import comparison_plot, comparison_table, printable_sample
 from orchestrator.planning.trial.procedure import conduct, planned_arms
 from orchestrator.planning.trial.progress import TrialProgress
 from orchestrator.planning.trial.results import Results, Trained

@@ -15,12 +15,11 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.environment.installation.import_path import ROOT
-from orchestrator.planning.gain import gain_over_lab
 from orchestrator.planning.improvements import improvements
 from orchestrator.planning.lab_alone import lab_alone
 from orchestrator.planning.lab_needs import contributor_needs
 from orchestrator.planning.machines.participants_file import read_participants
-from orchestrator.planning.outlook import lab_outlook
+from orchestrator.planning.outlook import gain_over_lab, lab_outlook
 from orchestrator.planning.run_plan import plan_run
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.text.sentences import best_settings, export_note

@@ -18,8 +18,7 @@ from orchestrator.planning.trial.comparison import comparison_plot, comparison_t
 from orchestrator.planning.trial.prices import with_trial
 from orchestrator.planning.trial.procedure import conduct, planned_arms
 from orchestrator.planning.trial.progress import TrialProgress
-from orchestrator.planning.trial.results import Trained
-from orchestrator.planning.trial.results_file import read_results
+from orchestrator.planning.trial.results import Trained, read_results
 from orchestrator.planning.trial.scale import scale_of, size_of
 from orchestrator.planning.trial.tuning import MOST_RATES, tune, with_optimizer_settings
 from orchestrator.planning.worth.unpriced import unpriced_settings

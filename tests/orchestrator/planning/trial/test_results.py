@@ -10,9 +10,9 @@ from xml.etree import ElementTree
 import pytest
 from pydantic import TypeAdapter
 
+from benchmarks.quality.open_run.display import loss_table, plot, sample_table
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.planning.trial.arms import Role
-from orchestrator.planning.trial.display import loss_table, plot, sample_table
 from orchestrator.planning.trial.results import Results, Trained
 from orchestrator.planning.trial.scale import Scale
 

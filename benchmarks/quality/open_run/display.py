@@ -10,7 +10,8 @@ from rich.table import Table
 from rich.text import Text
 
 from orchestrator.planning.trial.arms import Role
-from orchestrator.planning.trial.results import BY_DEPTH, BY_WIDTH, Results, Trained
+from orchestrator.planning.trial.comparison import printable_sample, worth_with_range
+from orchestrator.planning.trial.results import BY_DEPTH, BY_WIDTH, Results
 
 LEFT = 64
 RIGHT = 500
@@ -59,27 +60,12 @@ def loss_table(results: Results) -> Table:
     return table
 
 
-def worth_with_range(results: Results, trained: Trained) -> str:
-    """Return a worth, and how far chance could move it; nothing if it cannot be judged."""
-    worth = results.worth(trained)
-    if worth is None:
-        return ""
-    low = results.worth(trained, results.noise)
-    high = results.worth(trained, -results.noise)
-    return str(worth) if low == high else f"{worth} ({low} to {high})"
-
-
 def sample_table(results: Results) -> Table:
     """Return what the plain model and the judged ones write."""
     table = Table("training", "writes", box=None, pad_edge=False)
     for trained in (results.of(Role.PLAIN), *results.judged):
         table.add_row(trained.label, Text(printable_sample(trained)))
     return table
-
-
-def printable_sample(trained: Trained) -> str:
-    """Return what a model writes as one line, without control characters."""
-    return "".join(filter(str.isprintable, " ".join(trained.sample.split())))
 
 
 def plot(results: Results) -> str:
