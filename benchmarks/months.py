@@ -125,7 +125,7 @@ def _labs(seed: int, failures: Callable[..., Counter[str]]) -> Counter[str]:
 
 def _labs_with_cuts(seed: int, failures: Callable[..., Counter[str]]) -> Counter[str]:
     with LifeWorld(seed) as world:
-        player = SwitchingPlayer(world, switching.story_of(seed))
+        player = SwitchingPlayer(world, switching.with_nodes(switching.story_of(seed)))
         counts = failures(partial(drawn.play, player))
     return counts + Counter([LABS, *map(_in_labs, player.met)])
 

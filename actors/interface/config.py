@@ -85,3 +85,5 @@ class MeshConfig(MeshSettings):
     hands_over: bool = False
     """Whether the labs have a cut for each majority, so that the run writes a checkpoint and ends when one of them has
     to go."""
+    nodes: list[str] = field(default_factory=list)
+    """The host name of each of `participants`, if they run on several nodes of a Slurm job."""

@@ -174,17 +174,26 @@ def people_with(paths: Collection[str], disks: Collection[Disk]) -> set[str]:
     return {disk.person for disk in disks if all(path in disk.files for path in paths)}
 
 
-def keepers_of(paths: Collection[str], disks: Mapping[str, Disk], count: int) -> set[str]:
+def keepers_of(paths: Collection[str], disks: Mapping[str, Disk], count: int, stage: int = 0) -> set[str]:
     """Return the members that keep a part: those that have it, and then their successors by peer id.
 
-    Each writer has another successor, which spreads the copies evenly. No two keepers are of one person.
+    Each writer has another successor, which spreads the copies evenly. No two keepers are of one person. The machines
+    of one person take turns by the part's `stage`, so that the nodes of a lab fetch side by side.
     """
     having = sorted(peer for peer, disk in disks.items() if all(path in disk.files for path in paths))
-    others = [peer for peer, disk in disks.items() if not disk.is_full] if having else []
+    if not having:
+        return set()
     chosen: dict[str, str] = {}
-    for peer in (*having, *sorted(others, key=lambda peer: (peer <= having[0], peer))):
+    for peer in having:
         if len(chosen) < count and not disks[peer].is_leaving:
             chosen.setdefault(disks[peer].person, peer)
+    with_room: dict[str, list[str]] = {}
+    for peer in sorted(disks):
+        if not (disks[peer].is_full or disks[peer].is_leaving):
+            with_room.setdefault(disks[peer].person, []).append(peer)
+    for person, peers in sorted(with_room.items(), key=lambda pair: (pair[1][0] <= having[0], pair[1][0])):
+        if len(chosen) < count:
+            chosen.setdefault(person, peers[stage % len(peers)])
     return set(chosen.values())
 
 
@@ -253,7 +262,7 @@ def wanted_files(
     parts = _parts_of(live - settled, disks.values())
     needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
     open_ = [one for one in parts if one.checkpoint not in complete or one.checkpoint in repaired]
-    kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers)]
+    kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers, one.stage)]
     mended = [one for one in parts if any(path in run.damaged for path in parts[one])]
     for place in dict.fromkeys([*needed, *kept, *mended]):
         if f"{place.part}.index.json" in own.files:  # its hashes verify the data

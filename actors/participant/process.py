@@ -276,6 +276,7 @@ class ParticipantProcess:
         self._folder.save_site_addresses(site_addresses or {})
         for address, peer_id in (site_addresses or {}).items():
             _opened(self._tcp).known.add(address, peer_id)
+            _opened(self._tcp).known.at_site[peer_id] = address  # the inside one comes last
         if not all(map(on_loopback, bootstrap)):  # before its first record, so that no guest sees a loopback address
             await self.listen_in_lan()
         identity = _opened(self._identity)

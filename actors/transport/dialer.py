@@ -63,13 +63,14 @@ class Dialer:
 
     async def dial(self, link: PeerLink, lane: Lane) -> bool:
         """Connect a lane, and return whether that succeeded."""
-        if not (link.peer.address or self.relayed.hidden):
+        address = self.known.first(link.peer.address, link.peer.peer_id)
+        if not (address or self.relayed.hidden):
             if lane is Lane.CONTROL:
                 self.relayed.ask_to_dial(link.peer)
             await asyncio.sleep(REPEAT_S)
             return False
         try:
-            sock = await self._connect_directly(link)
+            sock = await self._connect_directly(link, address)
             if sock is None:
                 call = await self.relayed.call(link.peer, lane, self.handshake_s)
                 self._start(self._replace(link, lane, call))
@@ -93,14 +94,14 @@ class Dialer:
             task.cancel()
         await asyncio.gather(*self._punches, return_exceptions=True)
 
-    async def _connect_directly(self, link: PeerLink) -> socket.socket | None:
+    async def _connect_directly(self, link: PeerLink, address: str) -> socket.socket | None:
         """Return a connection to the peer's address, or None if it takes a relay. Raises OSError or ValueError."""
-        if not link.peer.address:
+        if not address:
             return None
         try:
             async with asyncio.timeout(min(self.handshake_s, CONNECT_S)):
-                fallbacks = self.known.fallbacks(link.peer.address, link.peer.peer_id)
-                return await connect(link.peer.address, self.buffer, fallbacks=fallbacks)
+                fallbacks = self.known.fallbacks(address, link.peer.peer_id)
+                return await connect(address, self.buffer, fallbacks=fallbacks)
         except ConnectionRefusedError:  # its machine is there, and its process is not
             raise
         except OSError:  # it may have another address by now, or a firewall is in between

@@ -9,7 +9,7 @@ model:
   mask_documents: true  # no attention across documents
 layout:
   replicas: 1  # every step is exact: the labs train what one large cluster would, apart from the codec's rounding
-  majority_cuts: true  # any three labs train while the fourth is queued. It needs one node at each lab
+  majority_cuts: true  # any three labs train while the fourth is queued
   max_model_share: 0.52  # over all cuts, in which each layer has two holders
 data:
   # source: /data/shards  # from `tessera tokenize`. Each lab names its own copy, which is checked to be the same

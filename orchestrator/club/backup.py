@@ -59,7 +59,7 @@ LEFT_OUT = (
     *(f"joined/*/*/{name}" for name in ("*.lock", "*.log", LEAVE, LEFT_FOR_LIMIT, PAUSE, REBUILT, CORRECTIONS)),
     *(f"joined/*/*/{name}" for name in (HEARD, INCOMING, PAGE_JOBS)),
     *(f"joined/*/{{own}}/{{own}}/{name}" for name in ("lock", "*.log", "offload", "states/frozen")),
-    *(f"joined/*/{{own}}/{{own}}-2/{name}" for name in ("lock", "*.log", "offload", "states/frozen")),
+    *(f"joined/*/{{own}}/{{own}}-[0-9]*/{name}" for name in ("lock", "*.log", "offload", "states/frozen")),
     *(f"joined/*/*/{name}" for name in ("present.*", "switching.status")),
     "trustees/*/lock",
     "trustees/*/*.lock",
@@ -72,7 +72,7 @@ NOT_WITH_KEYS = (
     *(f"joined/*/*/{name}" for name in (f"{KEPT}/t[0-9]*", f"{KEPT}/{TEXTS}", f"{KEPT}/{RECORDS}", SHARED)),
     f"joined/*/*/{DATA}/v[0-9]*",
     *(f"joined/*/{{own}}/{{own}}/{name}" for name in (STATES, PENDING)),
-    *(f"joined/*/{{own}}/{{own}}-2/{name}" for name in (STATES, PENDING)),  # of a lab's second stage
+    *(f"joined/*/{{own}}/{{own}}-[0-9]*/{name}" for name in (STATES, PENDING)),  # of a lab's further stages
 )
 """What a backup of only the keys leaves out, too: weights, tokens and the records of steps. Other members have them."""
 TEMPORARY = ".*.tmp"

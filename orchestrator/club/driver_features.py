@@ -20,10 +20,14 @@ from orchestrator.club.switching.cuts import approved_plan
 from orchestrator.club.trustees.answering import member_trustee
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.inference.evaluation.scheduled import Evaluations
+from orchestrator.run.cluster.machines import living_hosts
+from orchestrator.run.ending.errors import RunFailedError
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.features.extension import SiteKind
 from orchestrator.run.features.feature import DriverContext, Feature
 from orchestrator.run.participants.report import continues_report
+from orchestrator.run.slurm.job import SlurmError, is_running, requeue
+from orchestrator.telemetry.incidents.incident import all_names
 from orchestrator.telemetry.ledger.cuts import first_era
 from orchestrator.telemetry.ledger.genesis import Genesis
 
@@ -66,6 +70,27 @@ def club_features(context: DriverContext) -> Iterator[Feature]:
         else:
             yield evaluations
     yield ClubRecords(context)
+    if context.config.mesh.nodes:
+        yield NodeWatch(context)
+
+
+class NodeWatch(Feature):
+    """Requeues a lab's job if one of its nodes dies. The others would wait for that stage until Slurm notices."""
+
+    _has_requeued = False
+
+    def status(self, status: MeshStatus) -> None:
+        """Slurm then signals the job, whose other stages save as after a notice."""
+        lost = sorted(set(self.context.config.mesh.nodes) - living_hosts().keys())
+        if not lost or self._has_requeued or INTERRUPTED.is_set():
+            return
+        self._has_requeued = True
+        self.context.notify(f"This lab has lost {all_names(lost)}, so its job requeues itself.")
+        try:
+            if is_running():
+                requeue()
+        except SlurmError as error:
+            raise RunFailedError(f"The job is not requeued. {error}") from None
 
 
 class ClubEvaluations(Evaluations):

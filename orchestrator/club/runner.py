@@ -11,7 +11,9 @@ from rich.console import Console
 
 from actors.interface.errors import problem
 from actors.interface.serve_config import SHARED_SERVE_SETTINGS, ServeConfig
+from actors.participant.storage.state_dir import joined_folder
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
+from orchestrator.club.folder.further_boxes import has_one_command, labs_folder
 from orchestrator.club.folder.host_record import FILE, Training
 from orchestrator.club.folder.lab_seats import with_seat_devices
 from orchestrator.club.folder.remembered import OF_A_LAB
@@ -70,6 +72,8 @@ def host(
         console: for the person.
         system: of this machine.
     """
+    if _leaves_it_to_first_node(training.folder, console, system):
+        return 0
     if is_succeeded(training):
         return _join_successor(training, config, options, given, console, system)
     if _has_inherited_training(training, options, system):
@@ -139,6 +143,8 @@ def join(
     block: a custom one that the run may use.
     continues: whether a scheduler's job waits for the host's next run, although the training has ended.
     """
+    if _leaves_it_to_first_node(joined_folder(ticket.run_id, ticket.name), console, system):
+        return 0
     folder = prepare(ticket)
     own = system.ticket_config(ticket, folder, settings)
 
@@ -154,6 +160,16 @@ def join(
 
     given = [key for setting in settings for key in from_argument(setting)]
     return _take_part("join", folder, own, given, role, console, system)
+
+
+def _leaves_it_to_first_node(folder: Path, console: Console, system: CommandSystem) -> bool:
+    """Whether another node's command is that of the lab. It starts the stage of this node."""
+    is_first_box = folder == labs_folder(folder)
+    if (is_first_box and not system.is_further_node) or not has_one_command(folder):
+        return False
+    if not system.is_further_node:
+        console.print(f"With several cuts, the job of {labs_folder(folder).name} has all its nodes, so this one ends.")
+    return True
 
 
 def _take_part(

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from actors.limits.allowance import LEAVE
+from actors.participant.storage.state_dir import DECLARED_BOX
 from actors.transport.security.identity import Identity
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
@@ -21,6 +22,7 @@ from checkpoint.sealing.charter import Charter
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.further_boxes import labs_folder, merge_boxes
 from orchestrator.club.folder.start import printable, take_over_folder
 from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import keep_notice, mark_finished, standing_of
@@ -42,8 +44,10 @@ from orchestrator.club.switching.cuts import (
     labs_of,
     prepare_seats,
     publish_decisions,
+    seats_on_nodes,
     with_own_seats,
 )
+from orchestrator.club.switching.job_nodes import Node, placement
 from orchestrator.club.switching.progress import Progress, RunNotes
 from orchestrator.club.switching.roll_call import RollCall
 from orchestrator.club.switching.signing import has_old_folder, sign_switch
@@ -51,7 +55,7 @@ from orchestrator.club.switching.status import labs_sentence, store_sentence
 from orchestrator.club.switching.stopping import StopWatch, note_stopped
 from orchestrator.club.switching.tidying import Tidying
 from orchestrator.club.system import System
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.migrations.stored_settings import completed
 from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.joining.background import Waiting
@@ -67,6 +71,8 @@ UNANSWERED_S = 4 * rule.BEAT_S
 """A waiting lab answers at the relay again if nobody has for this long."""
 KEYS_S = 5 * rule.BEAT_S
 """The time between two looks at a checkpoint's trustees. Labs that differ on them would wait for different cuts."""
+MERGE_S = 1800.0
+"""The time that the commands of a lab's further boxes have to save and end, when its training gets cuts."""
 
 
 def with_switches(role: Role, waiting: Waiting, own: RunConfig, system: System, *, continues: bool = False) -> Role:
@@ -77,7 +83,7 @@ def with_switches(role: Role, waiting: Waiting, own: RunConfig, system: System, 
     club = ClubFolder.at(waiting.folder)
     if club is None or club.notice.labs is None:
         return role
-    if _switches(club):
+    if _switches(club) and not _is_further_box(waiting.folder):
         return SwitchingLab(role, waiting, own, system, continues=continues)
     if continues and approved_plan(club) is not None and club.state().charter.host == waiting.folder.name:
         SwitchingLab(role, waiting, own, system).await_last_checkpoint()
@@ -92,12 +98,16 @@ def _switches(club: ClubFolder | None) -> bool:
     return not (standing.has_finished or standing.is_unconfirmed or standing.is_given_up or standing.is_removed)
 
 
+def _is_further_box(folder: Path) -> bool:
+    return folder != labs_folder(folder) and (folder / DECLARED_BOX).exists()
+
+
 class _UntilCuts:
     """Implements `Role` for a lab with one cut. Its command starts again once it has several, or has approved them."""
 
     def __init__(self, role: Role, folder: Path, system: System) -> None:
         self._role = role
-        self._folder = folder
+        self._folder = labs_folder(folder) if _is_further_box(folder) else folder
         self._system = system
         self._entry = 0
         self._has_cuts = False
@@ -145,6 +155,7 @@ class SwitchingLab:
         self._role = role
         self._waiting = waiting
         self._limits = own.limits
+        self._local = own.local
         self._system = system
         self._say = waiting.console.print
         greeter = Greeter(Identity.load_or_create(folder / folder.name), folder.parent.name, folder.name)
@@ -181,7 +192,10 @@ class SwitchingLab:
         folder = self._folder
         take_over_folder(folder, self._say, self._system.clock)
         place_state(folder, self._limits.state_dir)
+        self._merge_boxes()
         publish_decisions(folder)
+        plan = approved_plan(self._club())
+        self._nodes_for([self._notice, *(plan.cuts if plan else ())])  # the others would switch to such a cut in vain
         try:
             self._await_start()
         except KeyboardInterrupt:
@@ -193,7 +207,7 @@ class SwitchingLab:
         with self._system.repeating(self._watch, TICK_S, "other labs"), self._role.site() as config:
             if self._club().notice.run != self._notice.run:
                 raise StartOverError
-            yield with_own_seats(config, self._notice, folder.name)
+            yield with_own_seats(config, self._notice, folder.name, self._nodes_for([self._notice]))
 
     @contextlib.contextmanager
     def watching(self, stop: Callable[[], None], steps: Callable[[], int]) -> Iterator[None]:
@@ -234,6 +248,30 @@ class SwitchingLab:
                 look([], is_paced=True)
                 self._pause()
         self._waiting.note("")
+
+    # Before the lab is present
+
+    def _merge_boxes(self) -> None:
+        """The commands of further boxes have trained with one cut. They end as soon as this folder has several."""
+        if running := merge_boxes(self._folder):
+            self._waiting.note(f"waiting for the command of {names(running)} to end")
+            deadline = self._system.clock.monotonic() + MERGE_S
+            while running := merge_boxes(self._folder):
+                if self._system.clock.monotonic() > deadline:
+                    raise ConfigError(f"The command of {names(running)} still runs. With cuts, a lab has one job.")
+                self._pause()
+            self._waiting.note("")
+
+    def _nodes_for(self, runs: Sequence[SignedCut | Notice]) -> Sequence[Node]:
+        """Return the job's checked nodes, if one of these needs several. Raises ConfigError unless they fit each."""
+        needs = [seats for run in runs if (seats := seats_on_nodes(run, self._folder.name))]
+        if not needs:
+            return ()
+        on_gpu = any(seat.on_gpu for seats in needs for seat in seats.values())
+        nodes = self._system.job_nodes(self._local if on_gpu else replace(self._local, device="cpu"))
+        for seats in sorted(needs, key=len, reverse=True):
+            placement(seats, nodes, self._local)
+        return nodes
 
     # Between two runs
 

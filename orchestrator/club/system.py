@@ -25,6 +25,7 @@ from orchestrator.club.network.asking import NETWORK, Network
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.club.network.meeting import MeetingPort
 from orchestrator.club.network.port import opened_port
+from orchestrator.club.switching.job_nodes import Node, checked_nodes, is_further_node
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.offers import Offer, own_offer
 from orchestrator.run.doctor.greeting import Greeter, greet_all
@@ -32,6 +33,7 @@ from orchestrator.run.doctor.path import measure_speed
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.system import JoiningSystem, RunningSystem
 from orchestrator.run.slurm.time_limit import TimeLimit
+from sharding.local_config import LocalConfig
 
 
 class System(JoiningSystem):
@@ -78,6 +80,15 @@ class System(JoiningSystem):
     def meeting_port(self, folder: Path, relays: Sequence[str]) -> AbstractContextManager[object]:
         """Return what answers the other labs at the relays, once it is entered."""
         return MeetingPort(folder, relays)
+
+    def job_nodes(self, local: LocalConfig) -> Sequence[Node]:
+        """Return the nodes of the lab's job; see `checked_nodes`."""
+        return checked_nodes(local)
+
+    @property
+    def is_further_node(self) -> bool:
+        """Whether the command runs on another node of a job than the first."""
+        return is_further_node()
 
     @property
     def is_interrupted(self) -> bool:

@@ -69,7 +69,7 @@ mesh: {
   relay_gb_per_day: 10000.0, joins: false, trusted_decision: "", map_port: false, lan_discovery: false,
   rendezvous: "", preemption_notice: none, preemption_url: "", remove_voters_after_s: 0.0, hosted: false,
   has_ticket: false, contacts: [], stage: -1, relay: "", relays: [], proxy: "", idle_limit_s: 0.0,
-  common_start_s: 3600.0, max_idle_s: 0.0, labs: false, hands_over: false,
+  common_start_s: 3600.0, max_idle_s: 0.0, labs: false, hands_over: false, nodes: [],
 }
 limits: {
   up_mbps: 0.0, gb_per_day: 0.0, hours: "", compute_share: 1.0, disk_gb: 0.0, cards: 0, state_dir: "",

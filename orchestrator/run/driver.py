@@ -651,8 +651,8 @@ def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
 
     Ray gives its processes 30 s to start, which a busy machine may exceed, so it gets a second attempt.
     """
-    is_job = config.ray.address == SLURM
-    kind = SlurmCluster if is_job else LocalCluster
+    is_job = config.ray.address == SLURM or bool(config.mesh.nodes)
+    kind = functools.partial(SlurmCluster, in_step=bool(config.mesh.nodes)) if is_job else LocalCluster
     with contextlib.suppress(RuntimeError):
         return kind(config.ray.dashboard, config.ray.object_store_mb, terminal, config.site.trains)
     try:

@@ -17,6 +17,7 @@ from actors.participant import process
 from actors.participant.process import ParticipantProcess
 from actors.transport.connections.sockets import address_of, connect
 from actors.transport.security.identity import Owner
+from actors.transport.wire import values
 from orchestrator.club.guest import asked_to_dial_back
 from tests.integration.test_large_mesh import until
 from tests.integration.test_listen_in_lan import SPEC, listening
@@ -96,6 +97,27 @@ def test_guests_in_the_home_of_the_host_reach_it_and_through_it_each_other(tmp_p
         await until(lambda: "late" in host.poll(0, 0, 0).records[-1].counted)
         assert {one.address for one in ada.status().participants} == {host.address(), ""}
         await restart_until_linked(host, ada, late)
+
+    asyncio.run(run())
+
+
+@pytest.mark.slow
+@pytest.mark.connected
+def test_participants_of_one_site_that_advertise_no_address_link_directly(tmp_path: Path) -> None:
+    owner = Owner.create(tmp_path / "owner")
+
+    async def run() -> None:
+        host = await listening(owner, tmp_path / "host", 0)
+        contacts = list(host.listening_at())
+        hidden = {"address": ListenAddress(HERE, 0, NOWHERE), "mesh": replace(SPEC.mesh, contacts=contacts)}
+        site = [await listening(owner, tmp_path / name, stage, **hidden) for name, stage in (("a", 1), ("b", None))]
+        await host.start([])
+        for one in site:
+            await one.start(contacts, site[0].listening_at() | site[1].listening_at())
+        await until(lambda: sum(link.up for link in site[0]._tcp.links()) == 2)
+        lanes = (lane for link in site[0]._tcp._links.values() for lane in link.lanes.values())
+        assert {lane.connection.path for lane in lanes} == {values.Path.DIRECT}
+        await asyncio.gather(*(one.end() for one in (host, *site)))
 
     asyncio.run(run())
 

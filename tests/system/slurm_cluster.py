@@ -126,13 +126,20 @@ class Machines:
 
     def processes(self, node: str) -> list[str]:
         """Return the command lines of a node's processes, without those of the cluster itself."""
+        found = []
+        for process in self._started_on(node):
+            with contextlib.suppress(psutil.Error):
+                if process.cmdline() and not process.name().startswith(("slurm", "munged")):
+                    found.append(" ".join(process.cmdline()))
+        return found
+
+    def _started_on(self, node: str) -> list[psutil.Process]:
         own = os.readlink(f"/proc/{self._inits[node]}/ns/pid")
         found = []
         for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error, OSError):
-                is_here = os.readlink(f"/proc/{process.pid}/ns/pid") == own and process.pid != self._inits[node]
-                if is_here and process.cmdline() and not process.name().startswith(("slurm", "munged")):
-                    found.append(" ".join(process.cmdline()))
+            with contextlib.suppress(OSError):
+                if os.readlink(f"/proc/{process.pid}/ns/pid") == own and process.pid != self._inits[node]:
+                    found.append(process)
         return found
 
     def close(self) -> None:
@@ -162,6 +169,28 @@ class SlurmCluster(Machines):
         for name in ADDRESSES:
             self.run("slurmd", node=name)
         wait_for(lambda: self.run("sinfo", "-h", "-N", "-p", "usual", "-o", "%t").split() == ["idle"] * 2, "idle nodes")
+
+    def cut_power(self, node: str) -> None:
+        """Let a node fall silent, and end its processes. Nobody gets a word or a reset from it."""
+        self._set_cables(node, "down")
+        for process in self._started_on(node):
+            with contextlib.suppress(psutil.Error):
+                process.kill()
+
+    def mark_down(self, node: str) -> None:
+        """Do what Slurm does when a node has been silent for its `SlurmdTimeout`."""
+        self.run("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=silent")
+
+    def boot(self, node: str) -> None:
+        """Bring a node back after `cut_power` and `mark_down`."""
+        self._set_cables(node, "up")
+        self.run("slurmd", "-c", node=node)
+        self.run("scontrol", "update", f"NodeName={node}", "State=RESUME")
+
+    def _set_cables(self, node: str, state: str) -> None:
+        for link in json.loads(self.run("ip", "-json", "link", node=node)):
+            if link["ifname"].startswith(("lan", "wan")):
+                self.run("ip", "link", "set", link["ifname"], state, node=node)
 
     def submit(self, *arguments: str) -> str:
         """Call sbatch, and return the job's id."""

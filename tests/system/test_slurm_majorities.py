@@ -1,10 +1,11 @@
-"""Four labs in real Slurms, any three of which train: docs/howto/labs_away.md."""
+"""Four labs in real Slurms, two of them with two nodes. Any three train: docs/howto/labs_away.md."""
 
 from __future__ import annotations
 
 import json
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -33,8 +34,10 @@ TRAINING = [*PLAIN_SGD, f"model.num_layers={LAYERS}", "train.num_microbatches=8"
 SETTINGS = [*TRAINING, *PACED, "layout.majority_cuts=true", "layout.max_model_share=0.52", "train.steps=100000"]
 SETTINGS += ["data.share_mb=0", "telemetry.wandb=offline", "mesh.idle_limit_s=3600"]
 SETTINGS += ["train.local_snapshot_interval=100000"]  # only the save after a signal keeps a step
+SETTINGS += ["layout.lost_lab_wait_s=20"]
 BOX = {"device": "cpu", "tflops": 0.0005, "ranks": 2}
 """It is declared as so slow that four labs are faster than three."""
+TWO_NODES = {lab: {"device": "cpu", "tflops": 0.00025, "ranks": 1, "count": 2} for lab in ("north", "east")}
 PARTITIONS = {"north": "usual", "east": "spare", "south": "requeuing", "west": "usual"}
 
 
@@ -44,8 +47,8 @@ def world(tmp_path):
         yield world
 
 
-def list_labs(north, labs, box):
-    sites = [{"name": lab.name, "up_mbps": 1000, "machines": [dict(box)]} for lab in labs]
+def list_labs(north, labs, box, /, **other_boxes):
+    sites = [{"name": lab.name, "up_mbps": 1000, "machines": [dict(other_boxes.get(lab.name, box))]} for lab in labs]
     (north.home / "my-runs" / "labs.participants.yml").write_text(yaml.safe_dump({"sites": sites}))
 
 
@@ -58,13 +61,13 @@ def declare(lab, north):
     lab.mail(f"{lab.name}.declaration", north)
 
 
-def found(north, guests, box=BOX):
+def found(north, guests, box=BOX, /, **other_boxes):
     """Return the key for the relay."""
     north.run(*from_guide("tessera init"))
     config = yaml.safe_load(file_from_guide("small.yaml"))
     del config["layout"]["stages"]
     (north.home / "my-runs" / "labs.yaml").write_text(yaml.safe_dump(config))
-    list_labs(north, [north, *guests], box)
+    list_labs(north, [north, *guests], box, **other_boxes)
     write_texts(north.home / "texts")
     north.run("tessera", "tokenize", "texts", "shards")
     invited = north.run(*from_guide("tessera host --config", OWN_SHARDS), *SETTINGS)
@@ -73,26 +76,55 @@ def found(north, guests, box=BOX):
     code = code_in(north.run(*from_guide("tessera host --found")))
     for lab in guests:
         north.mail("labs.founding", lab)
-        assert "Over all cuts, the labs may hold" in lab.run(*from_guide("tessera join --approve"), "--code", code)
+        approved = lab.run(*from_guide("tessera join --approve"), "--code", code)
+        assert "Over all cuts, the labs may hold" in approved
+        assert ("sbatch --nodes=2 " in approved) == (lab.name in other_boxes)
     return re.search(r"tessera relay (\w+)", invited)[1]
 
 
 def take_nodes(lab):
-    """Preempt a lab's job, and return the id of the job that keeps it in the queue."""
+    """Preempt a lab's job, and return a function that lets it start again."""
     urgent = lab.preempt()
     lab.wait(lambda: lab.slurm.job(urgent)["JobState"] == "RUNNING", "the preemption")
     assert lab.fields["JobState"] == "PENDING", lab.log
     lab.note_readable_layers()
-    return urgent
+    return partial(lab.slurm.run, "scancel", urgent)
 
 
-def swap(away, urgent, leaving, staying):
+def lose_node(lab):
+    """Cut the power of a job's second node, and return a function that brings it back."""
+    since = len(lab.log)
+    lab.slurm.cut_power("node2")
+    lab.wait_for_line("has lost node2, so its job requeues itself", since)
+    lab.wait_for_line("stopped: only on this machine", since)  # its `srun` stays until Slurm gives the node up
+    lab.slurm.mark_down("node2")
+    lab.wait(lambda: lab.fields["JobState"] == "PENDING", "the requeue")
+    lab.note_readable_layers()
+    return partial(lab.slurm.boot, "node2")
+
+
+def links_between_nodes(lab):
+    """Return the connections that join the participants of a lab's two nodes without the relay."""
+    ends = []
+    for node in ADDRESSES:
+        lines = lab.slurm.run("ss", "-Htnp", "state", "established", node=node).splitlines()
+        ends.append({frozenset(line.split()[2:4]) for line in lines if "ray::MeshActor" in line})
+    return set.intersection(*ends)
+
+
+def has_repeated_a_step(lab, first=0):
+    """Whether a lab has logged a step twice, from its line with this number on."""
+    steps = lab.logged_steps()[first:]
+    return steps != sorted(set(steps))
+
+
+def swap(away, bring_back, leaving, staying):
     """A second lab goes, and the last two wait until the first one is back. Return what `take_nodes` does."""
     since = {lab: len(lab.log) for lab in staying}
     second = take_nodes(leaving)
     for lab in staying:
         lab.wait_for_line(r"does not train: waiting for \w+ or \w+, since no cut has only", since[lab])
-    away.slurm.run("scancel", urgent)
+    bring_back()
     train_on([away, *staying])
     return second
 
@@ -131,23 +163,34 @@ def reference(lab, steps):
 def test_any_three_of_four_labs_train_on_and_end_with_the_model_of_one_process(world):
     relay, labs = world
     north, east, south, west = labs
-    key = found(north, labs[1:])
+    key = found(north, labs[1:], **TWO_NODES)
     in_background(relay, "relay", from_guide("tessera relay", ("KEY", key)), relay.folder / "relay.log")
     for lab in labs:
-        lab.submit("host" if lab is north else "join", [f"--partition={PARTITIONS[lab.name]}", "--nodelist=node1"])
+        nodes = "--nodes=2" if lab.name in TWO_NODES else "--nodelist=node1"
+        lab.submit("host" if lab is north else "join", [f"--partition={PARTITIONS[lab.name]}", nodes])
     train_on(labs)
+    assert links_between_nodes(north) and links_between_nodes(east)
 
-    for first, second, *staying in ((east, north, south, west), (south, west, north, east)):
-        urgent = take_nodes(first)
-        train_on([second, *staying])
-        assert f"No job of {first.name} answers" in staying[0].run("tessera", "status", "labs")
-        second.slurm.run("scancel", swap(first, urgent, second, staying))
-        train_on(labs)
+    bring_back = take_nodes(east)
+    train_on([north, south, west])
+    assert "No job of east answers" in north.run("tessera", "status", "labs")
+    swap(east, bring_back, north, [south, west])()
+    train_on(labs)
+    assert not any(map(has_repeated_a_step, labs))
+
+    since = len(north.log)
+    bring_back = lose_node(east)
+    north.wait_for_line("north, south and west go on from step", since)
+    train_on([north, south, west])
+    after_loss = {lab: len(lab.logged_steps()) for lab in labs}
+    bring_back = swap(east, bring_back, south, [north, west])
+    swap(south, bring_back, west, [north, east])()
+    train_on(labs)
     end_by_consent_of_three(east, [south, west])
     for lab in labs:
         wait_for_state(lab.slurm, lab.job, "COMPLETED")
         lab.note_readable_layers()
-        assert lab.logged_steps() == sorted(set(lab.logged_steps())), "a step was taken again"
+        assert not has_repeated_a_step(lab, after_loss[lab])
         assert "the run of this cut has ended" in lab.log
         assert 0 < len(lab.layers_seen) <= LAYERS / 2
 

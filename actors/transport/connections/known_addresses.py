@@ -19,6 +19,8 @@ class KnownAddresses:
         self._peer_at: dict[str, str] = {}
         self.shared: set[str] = set()
         """The addresses of the club's relays, at which another member answers while the host is off."""
+        self.at_site: dict[str, str] = {}
+        """The address inside this site's network of each of its participants, by peer id."""
 
     def add(self, address: str, peer_id: str) -> None:
         """Note that a peer is at `host:port`. Its certificate or this site's driver must have shown that."""
@@ -26,6 +28,11 @@ class KnownAddresses:
         self._peer_at[address] = peer_id
         if len(self._peer_at) > MAX_ADDRESSES:
             del self._peer_at[next(iter(self._peer_at))]
+
+    def first(self, address: str, peer_id: str) -> str:
+        """Return where to dial a peer that advertises an address, or none. The nodes of a site need no relay."""
+        is_indirect = not address or address in self.shared
+        return self.at_site.get(peer_id, address) if is_indirect else address
 
     def fallbacks(self, address: str, peer_id: str = "") -> list[str]:
         """Return a peer's other addresses, the newest first. Without an id, the peer known at `address` is meant."""

@@ -111,6 +111,7 @@ def host_arguments(options: argparse.Namespace) -> HostArguments:
 
 def _host_in_job(options: argparse.Namespace, arguments: Sequence[str], console: Console) -> int:
     """Host a club on the job's first node, and let the others take her lab's further seats."""
+    from orchestrator.club.folder.further_boxes import has_one_command
     from orchestrator.club.folder.host_record import Training
     from orchestrator.club.folder.lab_seats import declared_boxes
     from orchestrator.run.joining.slurm_seats import take_seats
@@ -120,12 +121,13 @@ def _host_in_job(options: argparse.Namespace, arguments: Sequence[str], console:
     job_id()
     if options.service:
         raise ValueError("A job ends with its command, so it does not take --service.")
-    if node_count() > (seats := 1 + len(declared_boxes())):
+    club = Training.find("")
+    has_cuts = club is not None and has_one_command(club.folder)  # its command then checks the nodes
+    if not has_cuts and node_count() > (seats := 1 + len(declared_boxes())):
         raise ValueError(f"This job has more nodes than the host has declared: ask for --nodes={seats}.")
 
     def host() -> int:
         correct_variables(console.print)
-        club = Training.find("")
         if not (options.relay or options.address or (club is not None and club.address)):
             console.print(
                 "If this job is requeued on another node, the members may not find it. Name a --relay for that."

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,8 +12,9 @@ from actors.interface.config import MeshConfig
 from actors.participant.storage.state_dir import DECLARED_BOX, NOTICE, joined_folders
 from actors.shards.memory_fit import FreeMemory, free_memory
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.further_boxes import has_one_command, labs_folder
 from orchestrator.club.folder.settings import as_noticed
-from orchestrator.club.formats.labs import AUTOMATIC, LabsPlan, SeatPlan
+from orchestrator.club.formats.labs import AUTOMATIC, LEAST_MEMORY, LabsPlan, SeatPlan, own_plans
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.head import stored_head
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -25,9 +26,6 @@ from orchestrator.run.local.join_lock import running_join, why_waiting
 from orchestrator.run.slurm.idle_watch import IdleState
 from sharding.local_config import LocalConfig
 from sharding.plan.tensor_split import check_tensor_parallel
-
-LEAST_MEMORY = 0.8
-"""The share of its declared memory that a card must have free. Data sheets round up, and the driver takes some."""
 
 
 def labs_plan(config: RunConfig, offers: Sequence[Offer], cut: Cut) -> LabsPlan | None:
@@ -54,6 +52,11 @@ def _declared_seat(config: RunConfig, offer: DeclaredOffer, cut: Cut) -> SeatPla
             f"The degrees that {offer.name} has chosen do not fit its {offer.ranks.cards} ranks, this model and "
             f"train.microbatch_size={config.train.microbatch_size}. It can declare others."
         )
+    return seat_plan(offer, degrees)
+
+
+def seat_plan(offer: DeclaredOffer, degrees: Degrees) -> SeatPlan:
+    """Return the plan of a stage on a declared box."""
     is_known = offer.on_gpu and math.isfinite(offer.machine.memory)
     card_bytes = int(offer.machine.memory / offer.ranks.cards) if is_known else 0
     return SeatPlan(offer.ranks.cards, degrees, offer.on_gpu, card_bytes)
@@ -101,7 +104,9 @@ def seated(
     chosen = chosen_degrees(given)
     if not seat.on_gpu and "local.device" not in given:
         local = replace(local, device="cpu")
-    if seat.on_gpu and local.wants_cards:
+    if _has_several_nodes(notice.labs.seats, name):  # `with_own_seats` finds a node for each
+        cards = seat.cards
+    elif seat.on_gpu and local.wants_cards:
         has_own_ranks = "tensor_parallel" in chosen or "data_parallel" in chosen
         needed = local.world_size if has_own_ranks else seat.degrees.cards
         cards = _usable_cards(config, seat, name, needed, measure(), local)
@@ -145,9 +150,11 @@ def with_seat_devices(
     free = measure()
     chosen = chosen_degrees(given)
     has_own_ranks = "tensor_parallel" in chosen or "data_parallel" in chosen
-    if plan.cuts and club.notice.in_training is not None:
-        needed = own.local.world_size if has_own_ranks else seat.degrees.cards
-        _usable_cards(as_noticed(RunConfig(), club.notice), seat, folder.name, needed, free, own.local)
+    here = [cut[folder.name] for cut in all_seats if folder.name in cut and not _has_several_nodes(cut, folder.name)]
+    if here and plan.cuts and club.notice.in_training is not None:
+        largest = max(here, key=lambda seat: seat.degrees.cards)
+        needed = own.local.world_size if has_own_ranks else largest.degrees.cards
+        _usable_cards(as_noticed(RunConfig(), club.notice), largest, folder.name, needed, free, own.local)
     if {"tensor_parallel", "data_parallel"}.issubset(chosen) or not free.gpus:
         return own
     cards = len(free.gpus)  # `seated` uses all that the job has
@@ -155,6 +162,10 @@ def with_seat_devices(
     threads = max(1, own.local.threads * own.local.world_size // cards)
     local = replace(own.local, tensor_parallel=1, data_parallel=cards, offload=offload, threads=threads)
     return replace(own, local=local)
+
+
+def _has_several_nodes(seats: Mapping[str, SeatPlan], lab: str) -> bool:
+    return any(seat.node for seat in own_plans(seats, lab).values())
 
 
 def _usable_cards(
@@ -228,6 +239,8 @@ def free_seat(folders: Sequence[Path], measure: Callable[[], FreeMemory] = free_
     """
     if len({folder.parent for folder in folders}) != 1:
         return None
+    if all(map(has_one_command, folders)) and len(set(map(labs_folder, folders))) == 1:
+        return min(folders)
     if all((folder / DECLARED_BOX).exists() and not (folder / NOTICE).exists() for folder in folders):
         run_id = folders[0].parent.name
         raise ConfigError(
@@ -247,8 +260,7 @@ def free_seat(folders: Sequence[Path], measure: Callable[[], FreeMemory] = free_
 
     def suits(seat: SeatPlan) -> tuple[bool, int]:
         """The largest seat that fits leaves the smaller ones to smaller nodes."""
-        fits = len(gpus) >= seat.degrees.cards and min(gpus) >= LEAST_MEMORY * seat.card_bytes
-        return fits or not seat.on_gpu, seat.cards * max(1, seat.card_bytes) * seat.on_gpu
+        return seat.fits(gpus), seat.cards * max(1, seat.card_bytes) * seat.on_gpu
 
     # The nodes of one job start at the same moment, so each begins to look at another place.
     ordered = list(seats)

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+
+from pydantic import Field
 
 from actors.membership.view import Member
+from actors.steps.consensus.schema import ADDED
+from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.planning.machines.box import Degrees
 from sharding.local_config import Ranks
 
 AUTOMATIC = ("activation_checkpointing", "compile")
 """The `local` settings that a plan can leave to each machine, by the value `auto`."""
+LEAST_MEMORY = 0.8
+"""The share of its declared memory that a card must have free. Data sheets round up, and the driver takes some."""
 
 
 @dataclass(frozen=True)
@@ -23,6 +30,12 @@ class SeatPlan:
     on_gpu: bool = True
     card_bytes: int = 0
     """The memory of each card; 0 if it is not known."""
+    node: Annotated[int, Field(exclude_if=lambda node: not node)] = field(default=0, metadata=ADDED)
+    """In a `SignedCut`, the number of its node among the lab's. Stored signatures cover seats without this field."""
+
+    def fits(self, gpus: Sequence[int]) -> bool:
+        """Whether it can run on a node whose GPUs have this much free memory."""
+        return not self.on_gpu or (len(gpus) >= self.degrees.cards and min(gpus) >= LEAST_MEMORY * self.card_bytes)
 
 
 @dataclass(frozen=True)
@@ -30,7 +43,7 @@ class SignedCut:
     """A cut with which a majority of the labs may begin a run without the host, who has signed it in advance."""
 
     founders: tuple[Member, ...]
-    """The participant of each stage. A lab's second stage has the name of a further machine, such as `east-2`."""
+    """The participant of each stage. A lab's further stages have the names of further machines, such as `east-2`."""
     founding: str
     """The host's `founding_signature` of them."""
     layers_per_stage: tuple[int, ...]
@@ -63,3 +76,8 @@ class LabsPlan:
     from here on."""
     switch_s: float = 0.0
     """The predicted time without training when the cut changes."""
+
+
+def own_plans(seats: Mapping[str, SeatPlan], lab: str) -> dict[str, SeatPlan]:
+    """Return those of one lab, the one with its name first."""
+    return {name: seats[name] for name in sorted(seats) if FURTHER_MACHINE.sub("", name) == lab}

@@ -33,7 +33,7 @@ from orchestrator.club.founding.hosting import (
     lab_tickets,
     stored_declaration,
 )
-from orchestrator.club.founding.majorities import fewest_keepers, lacking_for_cuts, planned_cuts
+from orchestrator.club.founding.majorities import fewest_keepers, lacking_for_cuts, planned_cuts, second_identity
 from orchestrator.club.founding.newcomers import invitation
 from orchestrator.club.log import changes as log
 from orchestrator.club.log.head import stored_head
@@ -69,7 +69,7 @@ class CuttingAnew:
 
         Args:
             sites: the path of a participants file with all labs that are to train.
-            declarations: of new labs, or of those whose box has changed.
+            declarations: of new labs, or of those whose boxes have changed.
             limit: the new `layout.max_model_share`, if it is to rise.
             now: the Unix time.
         """
@@ -80,16 +80,28 @@ class CuttingAnew:
         config = as_noticed(self.config, state.notice)
         config = replace(config, layout=replace(config.layout, majority_cuts=True, max_model_share=limit))
         labs = self._checked_labs(sites, state)
-        if lack := lacking_for_cuts(config, self.training, {lab.site.name: len(lab.boxes) for lab in labs}):
+        if lack := lacking_for_cuts(config, self.training, [lab.site.name for lab in labs]):
             raise ConfigError(f"--cut-anew needs {lack}.")
         listed = [lab.site.name for lab in labs]
         for declaration, signed in [checked_declaration(self.training, listed, path) for path in declarations]:
             write_for_mail(stored_declaration(self.training, declaration.site.name), signed)
             self.say(f"The declaration of {declaration.site.name} is stored.")
-        paths = {lab.site.name: stored_declaration(self.training, lab.site.name) for lab in labs}
-        if missing := [lab for lab in labs if not paths[lab.site.name].exists()]:
+        stored = {}
+        resized = []
+        for lab in labs:
+            if not (path := stored_declaration(self.training, lab.site.name)).exists():
+                continue
+            before = checked_declaration(self.training, listed, path)[0]
+            if len(before.boxes) == len(lab.boxes):
+                stored[lab.site.name] = before
+            elif lab is labs[0]:
+                stored[lab.site.name] = self._declare_again(lab, before, config, now)
+            else:
+                resized.append(lab)
+        if missing := [lab for lab in labs if lab.site.name not in stored]:
             seated = {seat.person for seat in state.charter.seats}
-            if members := [lab.site.name for lab in missing if person_group(lab.site.name) in seated]:
+            unknown = (lab.site.name for lab in missing if lab not in resized)
+            if members := [lab for lab in unknown if person_group(lab) in seated]:
                 self.say(f"This host lacks the declarations of {all_names(members)}. Each lab has its own, as in:")
                 self.say(str(own_declaration(self.club.folder)))
             new = [lab for lab in missing if lab.site.name not in members]
@@ -97,12 +109,24 @@ class CuttingAnew:
             awaited = " ".join(f"{lab.site.name}.declaration" for lab in missing)
             self.say(f"When the declarations have come, repeat this command with: --cut-anew {awaited}")
             return None
-        declared = [checked_declaration(self.training, listed, path)[0] for path in paths.values()]
+        declared = list(stored.values())
         changes = tuple(self._changes(config, declared, state))
         if changes == (state.later_cuts,):
             self.say("The trustees have approved these cuts already.")
             return None
         return self._propose(changes, declared, state)
+
+    def _declare_again(self, lab: Lab, before: Declaration, config: RunConfig, now: float) -> Declaration:
+        """Give the host's own lab the nodes that the participants file lists."""
+        training = self.training
+        further = lab_tickets(training, lab, round(now + TICKET_S), config)
+        identities = [training.identity(), *(second_identity(training.folder, ticket) for ticket in further)]
+        chosen = [f"local.{name}" for name in before.chosen]
+        own = replace(lab, site=replace(lab.site, name=before.site.name))
+        declaration = own.declaration(training.run_id, identities, before.trustee, before.degrees, chosen)
+        for place in (stored_declaration(training, training.name), own_declaration(training.folder)):
+            write_for_mail(place, declaration.signed(identities[0]))
+        return declaration
 
     def _checked_state(self) -> ClubState:
         run_id = self.training.run_id
@@ -130,6 +154,9 @@ class CuttingAnew:
             )
         if removed := sorted({people[seat.person] for seat in state.charter.removed if seat.person in people}):
             raise ConfigError(f"The trustees have removed {all_names(removed)}, which {sites} still lists.")
+        seated = {seat.name for seat in state.charter.seats}
+        if unseated := sorted(set(map(lab_of, seated)).intersection(people.values()) - seated):
+            raise ConfigError(f"Cuts need a stage on the first machine of each lab, and {unseated[0]} has none there.")
         labs.sort(key=lambda lab: person_group(lab.site.name) != person_group(self.training.name))  # as founders are
         return labs
 

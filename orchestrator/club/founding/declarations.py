@@ -53,8 +53,13 @@ class Declaration:
     """The names of the `degrees` that the lab has chosen itself. The planner chooses the others."""
     version: Literal[1] = 1
     second: DeclaredBox | None = None
-    """With `layout.majority_cuts`, the key with which the first box holds a second stage. Other declarations are
+    """With `layout.majority_cuts`, the key with which a lab's only box holds a second stage. Other declarations are
     stored without this field."""
+
+    @property
+    def participants(self) -> tuple[DeclaredBox, ...]:
+        """The names and keys with which the lab can hold stages."""
+        return (*self.boxes, self.second) if self.second else self.boxes
 
     @property
     def values(self) -> dict[str, Any]:
@@ -85,7 +90,7 @@ class Declaration:
 
     def is_certified(self, crypto: RunCrypto) -> bool:
         """Whether each box has a key of its own, which a ticket of this club has certified for this lab."""
-        boxes = [*self.boxes, *filter(None, [self.second])]
+        boxes = self.participants
         if len({box.peer_id for box in boxes}) + len({box.name for box in boxes}) < 2 * len(boxes):
             return False
         for box in boxes:

@@ -18,6 +18,7 @@ from checkpoint.format.hashing import digest
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.club.backup import remember_command
+from orchestrator.club.folder.further_boxes import merge_boxes
 from orchestrator.club.folder.host_record import DECLARED, Training
 from orchestrator.club.folder.lab_seats import chosen_degrees
 from orchestrator.club.folder.remembered import OF_A_LAB, remember_files
@@ -124,9 +125,9 @@ def invite_labs(
                 file.write("".join(f"{ticket}\n" for ticket in tickets).encode())
         with atomic_write(training.folder / DECLARED / INVITED) as file:
             file.write("\n".join(lab.site.name for lab in (own, *others)).encode())
-    boxes = {lab.site.name: len(lab.boxes) for lab in labs}
+    listed_labs = [lab.site.name for lab in labs]
     if config.layout.majority_cuts and (
-        lack := lacking_for_cuts(with_own_store(config, training.folder), training, boxes)
+        lack := lacking_for_cuts(with_own_store(config, training.folder), training, listed_labs)
     ):
         say(f"Warning: layout.majority_cuts needs {lack}. Otherwise add layout.majority_cuts=false to this command.")
     say(f"Send each lab its own file, like a password: {', '.join(map(str, written))}. It then runs, for example:")
@@ -233,8 +234,13 @@ def found_club(
         notice = _founding(config, training, options, given, declared, standing, console, system)
         signed = (training.folder / NOTICE).read_bytes()
         boxes = [one.name for one in notice.founders if lab_of(one.name) == training.name]
-        boxes = boxes[:1] if has_cuts(notice) else boxes  # there, a further name is a second stage on the same box
-        store_founding([joined_folder(training.run_id, name) for name in boxes[1:]], notice, signed)
+        if has_cuts(notice):
+            merge_boxes(training.folder)
+        else:
+            further = [joined_folder(training.run_id, name) for name in boxes if name != training.name]
+            if not all(map(Path.exists, further)):  # an earlier founding had cuts
+                raise ConfigError("Repeat `tessera host --sites` with these settings, and then this command.")
+            store_founding(further, notice, signed)
     path = out / f"{training.run_id}.founding"
     write_for_mail(path, signed)
     for line in (*plan_lines(notice), *approval_lines(notice)):
@@ -259,8 +265,8 @@ def checked_declaration(training: Training, invited: Sequence[str], path: Path) 
             f"{path} is not as `tessera join --sites` of this version writes it. Ask for it again, as an attachment."
         ) from None
     lab = declaration.site.name
-    # A lab's second key has no seat until a cut needs it, and may have a former host's certificate.
-    crypto = RunCrypto(training.identity(), training.run_id, [declaration.second.peer_id] if declaration.second else [])
+    # A lab's further keys have no seat until a cut needs them, and may have a former host's certificate.
+    crypto = RunCrypto(training.identity(), training.run_id, [key.peer_id for key in declaration.participants[1:]])
     if declaration.run_id != training.run_id or not declaration.is_certified(crypto):
         raise ConfigError(f"{path} was not made with the tickets of this club. Send its lab the right ones.")
     if person_group(lab) not in map(person_group, invited):

@@ -10,12 +10,13 @@ from typing import Any
 
 from rich.console import Console
 
-from actors.participant.storage.state_dir import DECLARED_BOX, joined_folders
+from actors.participant.storage.state_dir import DECLARED_BOX, joined_folder, joined_folders
 from actors.transport.security.identity import Identity
 from checkpoint.format.seal import key_name
 from orchestrator.artifacts.trustee.members import member_key
 from orchestrator.club.backup import remember_command, remember_settings
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.further_boxes import has_one_command, keep_keys, merge_boxes
 from orchestrator.club.folder.host_record import FILE, Training
 from orchestrator.club.folder.lab_seats import degrees_text
 from orchestrator.club.folder.remembered import OF_A_LAB, RememberedHost, remembered_guest
@@ -23,6 +24,7 @@ from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import keep_notice, standing_of
 from orchestrator.club.formats.approval import approval_code, approval_lines, unapproved_keys
 from orchestrator.club.formats.approval_files import approved_terms, mark_approved
+from orchestrator.club.formats.labs import own_plans
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.club.founding.corpus import check_copy, check_present, names_corpus
@@ -92,7 +94,7 @@ def declare_lab(
     if len(lab.boxes) > len(tickets):
         raise ConfigError(
             f"{name} has {len(lab.boxes)} machines in {sites}, but tickets for only {len(tickets)}. Send that file to "
-            f"{host}, who repeats `tessera host --sites` with it."
+            f"{host}, who repeats `tessera host --sites` with it{', and with --cut-anew' * has_trained}."
         )
     spare = tickets[1:] if (len(lab.boxes), len(tickets)) == (1, 2) else []  # see `Declaration.second`
     tickets = tickets[: len(lab.boxes)]
@@ -109,7 +111,10 @@ def declare_lab(
         write_for_mail(place, declaration.signed(identities[0]))
     say = console.print
     if has_trained:
+        if has_one_command(folder := identities[0].folder.parent):
+            merge_boxes(folder)
         say(f"{begun} The next jobs of {name} have these settings.")
+        say(f"If its machines have changed, send {path} to {host}, who asks for new cuts with --cut-anew.")
         return path
     boxes = "its machine" if len(tickets) == 1 else f"its {len(tickets)} machines"
     say(f"{name} has made its keys, which stay in this home folder. Its declaration describes {boxes}.")
@@ -125,6 +130,7 @@ def _has_trained(ticket: Ticket) -> bool:
 
 def prepare_box(ticket: Ticket, settings: Sequence[str]) -> Identity:
     """Make the folder and the key of a box, from which a job starts without arguments. Raises ValueError, OSError."""
+    keep_keys(joined_folder(ticket.run_id, ticket.name))
     folder = prepare(ticket)
     remember_command(folder, ["join", ticket.encode(), *settings])
     (folder / DECLARED_BOX).touch()
@@ -291,7 +297,7 @@ def _checked_founding(path: Path, signed: bytes) -> tuple[Notice, list[Path]]:
     charter = notice.charters[0]
     lab = lab_of(folders[0].name)
     own = {(folder.name, Identity.load_or_create(folder / folder.name).peer_id): folder for folder in folders}
-    if has_cuts(notice):  # the folder of a box also has the key of its second stage
+    if has_cuts(notice):  # the lab's first folder has the keys of its further stages, or gets them
         keys = ((path.parent, folder) for folder in folders for path in folder.glob(f"{lab}-*/ca.pem"))
         own |= {(key.name, Identity.load_or_create(key).peer_id): folder for key, folder in keys}
     listed = [(seat.name, seat.key) for seat in charter.seats if lab_of(seat.name) == lab]
@@ -301,7 +307,7 @@ def _checked_founding(path: Path, signed: bytes) -> tuple[Notice, list[Path]]:
     has_other_key = any(key != trustee and key_name(key) == key_name(trustee) for key in charter.trustees)
     if has_other_key or not own.keys() >= set(listed):
         raise ConfigError(f"{path} lists keys for {lab} that are not yours. Send {notice.host} your declaration again.")
-    seated = list(dict.fromkeys(own[one] for one in listed))
+    seated = folders[:1] if has_cuts(notice) else [own[one] for one in listed]
     for folder in seated:
         stored = current_notice(folder, authority)
         if stored is None or stored.run == notice.run:
@@ -320,6 +326,8 @@ def store_founding(folders: Sequence[Path], notice: Notice, signed: bytes) -> No
                 held.enter_context(only_join(folder))
                 keep_notice(folder, folder / folder.name, notice, signed)
             mark_approved(folder, notice)
+        if has_cuts(notice):
+            merge_boxes(folder)
 
 
 def plan_lines(notice: Notice) -> Iterator[str]:
@@ -341,13 +349,17 @@ def plan_lines(notice: Notice) -> Iterator[str]:
 
 
 def job_lines(notice: Notice, boxes: Sequence[str], action: str) -> Iterator[str]:
-    """Yield the commands that submit one job for these boxes of a lab."""
+    """Yield the commands that submit one job for these boxes of a lab. With cuts, that has all which any cut needs."""
     assert notice.labs is not None
-    planned = {name: seat for cut in notice.labs.cuts for name, seat in cut.seats.items()} | notice.labs.seats
-    seats = [planned[name] for name in boxes]
+    if notice.labs.cuts:
+        seats = [seat for cut in notice.labs.cuts for seat in own_plans(cut.seats, lab_of(boxes[0])).values()]
+        nodes = 1 + max(seat.node for seat in seats)
+    else:
+        seats = [notice.labs.seats[name] for name in boxes]
+        nodes = len(seats)
     words = ["sbatch"]
-    if len(seats) > 1:
-        words.append(f"--nodes={len(seats)}")
+    if nodes > 1:
+        words.append(f"--nodes={nodes}")
     if cards := max(seat.cards if seat.on_gpu else 0 for seat in seats):
         words.append(f"--gpus-per-node={cards}")
     if cards > 1:  # the script's own requests suit one card

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -10,10 +9,10 @@ from pathlib import Path
 from actors.membership.view import Member
 from actors.transport.security.identity import Identity, Owner
 from orchestrator.club.folder.host_record import Training
-from orchestrator.club.folder.lab_seats import labs_plan
-from orchestrator.club.formats.labs import LabsPlan, SeatPlan, SignedCut
+from orchestrator.club.folder.lab_seats import labs_plan, seat_plan
+from orchestrator.club.formats.labs import LabsPlan, SignedCut
 from orchestrator.club.formats.notice import Application, Notice
-from orchestrator.club.founding.declarations import Declaration
+from orchestrator.club.founding.declarations import Declaration, lab_of
 from orchestrator.club.life.events import Present
 from orchestrator.club.switching.cuts import labs_of, with_layout
 from orchestrator.club.versions.starts import Gathering
@@ -29,7 +28,7 @@ _LEAVE_IT_OUT = "Set layout.majority_cuts=false to train with one cut."
 
 
 def second_identity(folder: Path, ticket: Ticket) -> Identity:
-    """Return the key with which the box of a folder holds a second stage, after making it. Raises OSError."""
+    """Return the key with which the lab of a folder holds a further stage, after making it. Raises OSError."""
     identity = Identity.load_or_create(folder / ticket.name)
     if not identity.has_certificate:
         ticket.voucher.redeem(identity, (folder / folder.name / "ca.pem").read_bytes())
@@ -41,7 +40,7 @@ def found_with_cuts(gathering: Gathering, present: Present, declared: Sequence[D
 
     Args:
         gathering: of the first training run.
-        present: the box of each lab, the host's first.
+        present: the boxes of the labs, the host's first.
         declared: the labs' declarations, in the same order.
     """
     _check_switchable(gathering.config, gathering.training, declared)
@@ -70,23 +69,21 @@ def found_with_cuts(gathering: Gathering, present: Present, declared: Sequence[D
 
 
 def _check_switchable(config: RunConfig, training: Training, declared: Sequence[Declaration]) -> None:
-    lack = lacking_for_cuts(config, training, {lab.site.name: len(lab.boxes) for lab in declared})
+    lack = lacking_for_cuts(config, training, [lab.site.name for lab in declared])
     if config.checkpoint.trustees:
         lack = "the labs as its trustees, without checkpoint.trustees"
     if lack:
         raise ConfigError(f"layout.majority_cuts needs {lack}. {_LEAVE_IT_OUT}")
-    if lacking := [lab.site.name for lab in declared if lab.second is None]:
+    if lacking := [lab.site.name for lab in declared if len(lab.participants) == 1]:
         raise ConfigError(
             f"{names(lacking)} must be declared again for layout.majority_cuts. Repeat `tessera host --sites` with "
             "that setting, and send out the new tickets."
         )
 
 
-def lacking_for_cuts(config: RunConfig, training: Training, boxes: Mapping[str, int]) -> str:
-    """Return what labs with these numbers of boxes lack to change their cut; an empty text if nothing."""
-    if crowded := [lab for lab, count in boxes.items() if count > 1]:
-        return f"one node for each lab, unlike {names(crowded)}"
-    if need := unmet_need(config, boxes):
+def lacking_for_cuts(config: RunConfig, training: Training, labs: Collection[str]) -> str:
+    """Return what these labs lack to change their cut; an empty text if nothing."""
+    if need := unmet_need(config, labs):
         return need
     if not config.checkpoint.keepers:
         return "checkpoints on the labs' disks, without checkpoint.url"
@@ -111,14 +108,14 @@ def planned_cuts(
 
     Args:
         config: of the run.
-        offers: the box of each lab.
+        offers: the boxes of the labs.
         declared: the labs' declarations, in the same order.
         owner: the host's key.
         held: the layers that labs have had, by their names.
         with_all_labs: see `majority_cuts`.
     """
-    offers = [replace(offer, person=offer.name) for offer in offers]
-    stages_per_box = 2 if all(lab.second for lab in declared) else 1
+    offers = [replace(offer, person=lab_of(offer.name)) for offer in offers]
+    stages_per_box = 2 if all(len(lab.participants) > 1 for lab in declared) else 1
     planned = majority_cuts(config, offers, held=held, stages_per_box=stages_per_box, with_all_labs=with_all_labs)
     return planned, [_signed_cut(config, cut, offers, declared, owner) for cut in planned.cuts]
 
@@ -128,14 +125,16 @@ def _signed_cut(
 ) -> SignedCut:
     founders = []
     seats = {}
-    for lab, offer in zip(declared, offers, strict=True):
-        is_known = offer.on_gpu and math.isfinite(offer.machine.memory)
-        card_bytes = int(offer.machine.memory / offer.ranks.cards) if is_known else 0
-        stages = [stage for stage, seat in enumerate(cut.seats) if seat.box == offer.name]
-        for stage in sorted(stages, key=lambda stage: cut.seats[stage].part):
-            box = [lab.boxes[0], *filter(None, [lab.second])][cut.seats[stage].part]
-            founders.append(Member(box.peer_id, box.name, stage, ""))
-            seats[box.name] = SeatPlan(offer.ranks.cards, cut.seats[stage].degrees, offer.on_gpu, card_bytes)
+    boxes = {offer.name: offer for offer in offers}
+    for lab in declared:
+        # A key belongs to no node. The lab's first one speaks for it, so that has a stage whichever nodes a cut uses.
+        stages = [stage for stage, seat in enumerate(cut.seats) if seat.lab == lab.boxes[0].name]
+        stages.sort(key=lambda stage: not boxes[cut.seats[stage].box].on_gpu)
+        for number, (stage, key) in enumerate(zip(stages, lab.participants, strict=False)):
+            planned = cut.seats[stage]
+            founders.append(Member(key.peer_id, key.name, stage, ""))
+            seat = seat_plan(boxes[planned.box], planned.degrees)
+            seats[key.name] = replace(seat, node=0 if lab.second else number)
     signature = founding_signature(config.run_id, owner, founders)
     return SignedCut(tuple(founders), signature, cut.layers_per_stage, seats, cut.step_s, cut.save_s)
 
@@ -152,8 +151,8 @@ def _seat_layers(config: RunConfig, cuts: Collection[SignedCut]) -> dict[str, fr
 
 def _with_second_seats(present: Present, declared: Sequence[Declaration]) -> Mapping[str, Application]:
     seats = {}
-    for (peer, application), lab in zip(present.items(), declared, strict=True):
-        assert lab.second is not None
-        seats[peer] = application
-        seats[lab.second.peer_id] = application.named(lab.second.name, application.offer.person)
+    for lab in declared:
+        first = present[lab.boxes[0].peer_id]
+        for key in lab.participants:
+            seats[key.peer_id] = present.get(key.peer_id) or first.named(key.name, first.offer.person)
     return seats

@@ -12,6 +12,7 @@ from pydantic import TypeAdapter
 from actors.participant.storage.state_dir import joined_folders
 from actors.transport.security.identity import Identity
 from orchestrator.artifacts.trustee.members import member_key
+from orchestrator.club.folder.further_boxes import AWAITS_CUTS
 from orchestrator.club.folder.stored_state import keep_notice
 from orchestrator.club.formats.approval import training_lines
 from orchestrator.club.formats.approval_files import mark_approved
@@ -21,7 +22,6 @@ from orchestrator.club.log.head import FILE, Head, proven_head, stored_head
 from orchestrator.club.log.rules import changed
 from orchestrator.club.log.switch_rules import OF_A_START
 from orchestrator.club.people.governance import request_lines
-from orchestrator.club.switching.cuts import AWAITS_CUTS
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.join_lock import only_join
 

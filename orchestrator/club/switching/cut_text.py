@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.formats.labs import SignedCut
@@ -12,10 +13,11 @@ from orchestrator.telemetry.incidents.incident import names
 
 
 def cut_lines(cuts: Iterable[SignedCut]) -> Iterator[str]:
-    """Yield a line for each cut: its labs, and who holds how many layers in which order."""
+    """Yield a line for each cut: its labs, and who holds how many layers in which order. `4+4` are two stages."""
     for cut in cuts:
         labs = {founder.stage: FURTHER_MACHINE.sub("", founder.name) for founder in cut.founders}
-        stages = ", ".join(f"{labs[stage]} {layers}" for stage, layers in enumerate(cut.layers_per_stage))
+        ranges = groupby(enumerate(cut.layers_per_stage), key=lambda pair: labs[pair[0]])
+        stages = ", ".join(f"{lab} {'+'.join(str(layers) for _, layers in own)}" for lab, own in ranges)
         *others, last = sorted(set(labs.values()))
         yield f"With {', '.join(others)} and {last}, a step takes about {cut.step_s:.3g} s. Layers in order: {stages}."
 

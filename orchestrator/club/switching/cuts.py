@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from actors.club.decision_archive import PENDING, publish
+from actors.interface.listen_address import NOWHERE
 from actors.interface.spec import STATES
 from actors.membership.view import Member
 from actors.participant.storage.state_dir import KEPT
@@ -22,20 +23,19 @@ from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.further_boxes import AWAITS_CUTS
 from orchestrator.club.folder.settings import KEEPERS, kept_url
 from orchestrator.club.folder.state_disk import place_further_state
 from orchestrator.club.formats.charters import install_succession, trustee_name
-from orchestrator.club.formats.labs import LabsPlan, SignedCut
+from orchestrator.club.formats.labs import LabsPlan, SeatPlan, SignedCut, own_plans
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.changes import CutAnew
 from orchestrator.club.log.head import stored_head
+from orchestrator.club.switching.job_nodes import Node, placement
 from orchestrator.club.switching.rule import CutSpeed
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
-from sharding.local_config import LocalOverride
-
-AWAITS_CUTS = "awaits.cuts"
-"""Marks the folder of a lab that has come to a training when that was cut anew."""
+from sharding.local_config import DeviceKind, LocalOverride
 
 
 def has_cuts(notice: Notice) -> bool:
@@ -139,15 +139,40 @@ def delete_earlier_snapshots(folder: Path) -> None:
         delete_snapshots_from(states, 0)
 
 
-def with_own_seats(config: RunConfig, notice: Notice, lab: str) -> RunConfig:
-    """Return a lab's config with a participant for each of its stages. Several share its cards and its cores."""
+def seats_on_nodes(run: SignedCut | Notice, lab: str) -> dict[str, SeatPlan]:
+    """Return a lab's seats in a cut or a run if each has a node of its own; none if one node has all its stages."""
+    if isinstance(run, SignedCut):
+        seats = own_plans(run.seats, lab)
+    else:
+        seats = own_plans(run.labs.seats, lab) if run.labs is not None else {}
+        if len(seats) > 1 and not run.settings.get("layout.majority_cuts"):  # it was founded with one cut
+            return seats
+    return seats if any(seat.node for seat in seats.values()) else {}
+
+
+def with_own_seats(config: RunConfig, notice: Notice, lab: str, nodes: Sequence[Node] = ()) -> RunConfig:
+    """Return a lab's config with a participant for each of its stages. Raises ConfigError unless the job's nodes fit.
+
+    Stages on one node share its cards and its cores.
+    """
     assert notice.labs is not None
-    names = [seat.name for seat in own_seats(notice, lab)]
-    mesh = replace(config.mesh, participants=names, hands_over=True)
-    if len(names) == 1:
+    seats = own_plans(notice.labs.seats, lab)
+    mesh = replace(config.mesh, participants=[seat.name for seat in own_seats(notice, lab)], hands_over=True)
+    if len(seats) <= 1:
         return replace(config, mesh=mesh)
-    degrees = {name: notice.labs.seats[name].degrees for name in names}
-    threads = max(1, config.local.threads * config.local.world_size // sum(one.cards for one in degrees.values()))
-    further = [LocalOverride(who=name, **vars(degrees[name])) for name in names[1:]]
-    local = replace(degrees[lab].applied_to(config.local), threads=threads)
+    hosts = placement(apart, nodes, config.local) if (apart := seats_on_nodes(notice, lab)) else {}
+    if hosts:
+        mesh = replace(mesh, nodes=[hosts[name] for name in mesh.participants])
+        if mesh.has_ticket and hosts[lab] != nodes[0].host:  # only the command's node was found reachable
+            mesh = replace(mesh, advertise=NOWHERE)
+    cores = config.local.threads * config.local.world_size
+    ranks = sum(seat.degrees.cards for seat in seats.values())
+    further = []
+    for name, seat in seats.items():
+        threads = max(1, cores // (seat.degrees.cards if hosts else ranks))
+        if name == lab:
+            local = replace(seat.degrees.applied_to(config.local), threads=threads)
+        else:
+            device: DeviceKind | None = "cpu" if seats[lab].on_gpu and not seat.on_gpu else None
+            further.append(LocalOverride(who=name, threads=threads, device=device, **vars(seat.degrees)))
     return replace(config, mesh=mesh, local=replace(local, overrides=[*local.overrides, *further]))

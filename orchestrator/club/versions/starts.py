@@ -174,7 +174,7 @@ class Gathering:
     def _start_with_a_cut(self, labs: LabsPlan, present: Present, charters: tuple[Charter, ...]) -> Notice | Shortfall:
         """Begin with the first approved cut that has the host, and whose labs have all come."""
         own = (cut for cut in labs.cuts if self.training.name in labs_of(cut) and is_possible(cut, charters[-1]))
-        # Only a training starts a second stage on a box.
+        # Only a training starts the further stages of a lab.
         cuts = [cut for cut in own if self.config.site.trains or len(labs_of(cut)) == len(cut.founders)]
         come = {one.offer.name: one for peer, one in present.items() if charters[-1].seat(peer) is not None}
         cut = next((cut for cut in cuts if labs_of(cut) <= come.keys()), None)

@@ -111,6 +111,11 @@ def machines() -> list[Machine]:
     return found
 
 
+def living_hosts() -> dict[str, str]:
+    """Return the id of each living node by its host name."""
+    return {node["NodeManagerHostname"]: node["NodeID"] for node in ray.nodes() if node["Alive"]}
+
+
 def room_for(machines: Iterable[Machine], needs: ShardNeeds) -> int:
     """Return how many participants with these needs fit into what is free."""
     return sum(machine.room_for(needs) for machine in machines)
@@ -176,11 +181,11 @@ def reserve(
 
 
 @contextlib.contextmanager
-def reserved_on(nodes: Sequence[str], needs: Sequence[ShardNeeds]) -> Iterator[None]:
+def reserved_on(nodes: Sequence[str], needs: Sequence[ShardNeeds], timeout_s: float = CHOSEN_NODE_S) -> Iterator[None]:
     """Reserve room for participants on these nodes until the block ends. Raises NoRoomError."""
     groups = [reserve(one, {NODE_ID: node}) for node, one in zip(nodes, needs, strict=True)]
     try:
-        _wait(groups, needs, CHOSEN_NODE_S, lambda text: None)
+        _wait(groups, needs, timeout_s, lambda text: None)
         yield
     finally:
         _remove(groups)
@@ -196,6 +201,7 @@ def reserved_nodes(
     holders: Mapping[int, int] | None = None,
     stages: Sequence[int] = (),
     avoid: Collection[str] = (),
+    hosts: Sequence[str] = (),
 ) -> Iterator[list[str]]:
     """Reserve room for participants until the block ends; yield the id of each one's node.
 
@@ -211,9 +217,17 @@ def reserved_nodes(
         holders: the place of each holder in `needs` -> its stage. They are placed last, by `spread`.
         stages: the stage of each participant, if all are to be placed by `spread`.
         avoid: the ids of nodes that get none.
+        hosts: the host name of each participant's node, if the caller has chosen them.
 
     Raises NoRoomError.
     """
+    if hosts:
+        ids = living_hosts()
+        if lacking := [host for host in hosts if host not in ids]:
+            raise NoRoomError(f"The Ray cluster has no node {lacking[0]}.")
+        with reserved_on([ids[host] for host in hosts], needs, timeout_s):
+            yield [ids[host] for host in hosts]
+        return
     available = [machine for machine in machines() if machine.node_id not in avoid]
     chosen = spread(list(zip(stages, needs, strict=True)), available) if stages else [""]
     with contextlib.ExitStack() as reservation:

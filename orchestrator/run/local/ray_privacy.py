@@ -64,6 +64,11 @@ def use_token(token: str = "") -> None:
     os.environ["RAY_AUTH_TOKEN"] = token or os.environ.get("RAY_AUTH_TOKEN") or secrets.token_hex(32)
 
 
+def use_network() -> None:
+    """Undo the `use_loopback` of the process that this one has replaced. Call this before `ray` is imported."""
+    os.environ.pop("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", None)
+
+
 def use_loopback() -> None:
     """Let Ray use 127.0.0.1, as it does on macOS. On Linux it takes the machine's address, which a laptop may lose.
 

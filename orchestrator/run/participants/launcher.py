@@ -151,8 +151,10 @@ def launch(
     timeout_s = config.ray.placement_timeout_s
     stages = [spec.stage.index for spec in specs] if is_supervised else ()
     here_only = kind_of_run(config).stays_on_this_node
+    host_of = dict(zip(config.mesh.participants, config.mesh.nodes, strict=False))
+    hosts = [host_of[spec.name] for spec in specs] if host_of else ()
     with reserved_nodes(
-        needs, timeout_s, show_phase, here=here_only, holders=holders, stages=stages, avoid=avoid
+        needs, timeout_s, show_phase, here=here_only, holders=holders, stages=stages, avoid=avoid, hosts=hosts
     ) as nodes:
         specs = [
             dataclasses.replace(spec, node=node, is_supervised=is_supervised)

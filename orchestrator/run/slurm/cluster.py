@@ -14,6 +14,8 @@ import subprocess
 import threading
 import time
 
+import psutil
+
 from orchestrator.run.ending.own_process import WARNED, terminate_self
 from orchestrator.run.local.local_cluster import (
     EXIT_TIMEOUT_S,
@@ -21,6 +23,7 @@ from orchestrator.run.local.local_cluster import (
     START_TIMEOUT_S,
     LocalCluster,
     cluster_environment,
+    kill_processes,
 )
 from orchestrator.run.slurm import node
 from orchestrator.run.slurm.job import (
@@ -33,15 +36,27 @@ from orchestrator.run.slurm.job import (
     without_options,
 )
 
+_ORPHAN = "orphan "
+_AS_ORPHAN = ("setsid", "--fork", "sh", "-c", f'echo "{_ORPHAN}$$" && exec "$@"', "sh")
+"""Slurm may signal all descendants of a step, and `srun` answers SIGTERM by killing the nodes' Ray. So inside a step,
+`srun` leaves its parent, and says its process id."""
+
 
 class SlurmCluster(LocalCluster):
     """Has the arguments and errors of `LocalCluster`. Its ports are free ones, and its folders are private.
 
     The token reaches the other nodes in their environment, so that no list of processes shows it.
+
+    `in_step` says that this process is the task of a step, so that it gets the job's signals itself.
     """
 
-    def __init__(self, dashboard: bool, object_store_mb: int, terminal: int = 2, forks: bool = False) -> None:
+    def __init__(
+        self, dashboard: bool, object_store_mb: int, terminal: int = 2, forks: bool = False, *, in_step: bool = False
+    ) -> None:
         job_id()
+        self._in_step = in_step
+        self._orphan: psutil.Process | None = None
+        self._has_ended = threading.Event()
         self._step: subprocess.Popen[str] | None = None
         self._answers: queue.SimpleQueue[str] = queue.SimpleQueue()
         """One line from each node, and an empty one when the step has ended."""
@@ -58,9 +73,10 @@ class SlurmCluster(LocalCluster):
             raise
 
     def _start_nodes(self, options: str, terminal: int) -> None:
+        orphaned = _AS_ORPHAN if self._in_step else ()
         try:
             self._step = subprocess.Popen(
-                on_each_node(node.__name__, options),
+                [*orphaned, *on_each_node(node.__name__, options)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=terminal,
@@ -87,13 +103,17 @@ class SlurmCluster(LocalCluster):
         assert step.stdout is not None
         with step.stdout:
             for line in map(str.strip, step.stdout):
-                if line in node.SIGNALS and not self._is_closing:
+                if line in node.SIGNALS and not (self._is_closing or self._in_step):
                     if line != "SIGTERM":
                         WARNED.set()
                     terminate_self()
                 elif line.startswith((node.READY, node.FAILED)):
                     self._answers.put(line)
+                elif self._in_step and line.startswith(_ORPHAN):
+                    with contextlib.suppress(ValueError, psutil.Error):
+                        self._orphan = self._orphan or psutil.Process(int(line.removeprefix(_ORPHAN)))
         self._answers.put("")
+        self._has_ended.set()
 
     def close(self) -> None:
         """Stop Ray on all nodes; returns when their processes have ended."""
@@ -105,8 +125,7 @@ class SlurmCluster(LocalCluster):
                 step.stdin.close()
         super().close()
         if step is not None:
-            try:
-                step.wait(EXIT_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
+            if not self._has_ended.wait(EXIT_TIMEOUT_S):
                 step.kill()  # Slurm ends the tasks with the job
-                step.wait()
+                kill_processes([self._orphan] if self._orphan else [])
+            step.wait()

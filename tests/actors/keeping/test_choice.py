@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.keeping.choice import Disk, RunState, has_handed_over, wanted_files
+from actors.keeping.choice import Disk, RunState, has_handed_over, keepers_of, wanted_files
 from actors.keeping.listing import LEAVING, Blob
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.names import CheckpointId
@@ -35,3 +35,15 @@ def test_the_copies_of_a_member_who_leaves_are_made_again_at_once_and_she_waits_
     present = disks(ada=[*SMALL, DATA, LEAVING], **staying)
     assert wanted("cy", present) == [DATA] and not has_handed_over("ada", present, RUN, RULES)
     assert has_handed_over("ada", present | disks(cy=[*SMALL, DATA]), RUN, RULES)
+
+
+def test_each_lab_keeps_the_parts_of_one_other_and_its_nodes_take_turns():
+    labs = {"a": "north", "b": "east", "c": "south", "d": "east", "e": "north", "f": "east"}
+
+    def keepers(writer, stage):
+        files = {DATA: Blob.of(b"x")}
+        present = {peer: Disk(lab, files if lab == writer else {}) for peer, lab in labs.items()}
+        return {peer for peer in keepers_of([DATA], present, 2, stage) if labs[peer] != writer}
+
+    assert [keepers("north", stage) for stage in range(3)] == [{"b"}, {"d"}, {"f"}]
+    assert (keepers("east", 0), keepers("south", 1)) == ({"c"}, {"e"})

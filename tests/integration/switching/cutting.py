@@ -22,9 +22,10 @@ from tests.worlds.life.machine import CLUB
 class Cutting(Founding):
     """One request of the host, for these labs. Its methods raise Violation."""
 
-    def __init__(self, player: Player, labs: Sequence[Lab]) -> None:
+    def __init__(self, player: Player, labs: Sequence[Lab], resized: Sequence[Lab] = ()) -> None:
         super().__init__(player.world, replace(player.story.founding, labs=tuple(labs)))
         self._player = player
+        self._declaring = [lab for lab in labs if lab.name not in player.jobs or lab in resized]
         self._new = [lab for lab in labs if lab.name not in player.jobs]
         self._mail = self._mail.with_name(f"mail {player.world.now:.0f}")
         self._sites = self._mail / self._sites.name
@@ -36,13 +37,13 @@ class Cutting(Founding):
         self._write_plans()
         command = partial(self._as_host, sites=str(self._sites), set=list(settings))
         command(cut_anew=[])
-        for lab in self._new:
+        for lab in self._declaring:
             self._declare(lab)
-        senders = self._guests if self._host.name != self._player.story.labs[0].name else self._new
+        senders = self._guests if self._host.name != self._player.story.labs[0].name else self._declaring
         for lab in senders:  # a successor has none
             shutil.copy(own_declaration(self._machine(lab).folder), self._mail)
         command(cut_anew=[f"{lab.name}.declaration" for lab in senders])
-        (request,) = self._run(self._host, partial(_own_requests, CutAnew))
+        (request,) = self._run(self._host, partial(_own_requests, self._host, CutAnew))
         for lab in self._new:
             console = self._world.console(self._machine(lab))
             assert self._run(lab, partial(approve_founding, self._file, request.code, console))
@@ -54,7 +55,7 @@ class Cutting(Founding):
         """Let the first lab become the host, with the consent of these others."""
         self._mail.mkdir(exist_ok=True)
         self._as_host(take_over=True)
-        (request,) = self._run(self._host, partial(_own_requests, SignCuts))
+        (request,) = self._run(self._host, partial(_own_requests, self._host, SignCuts))
         for lab in trustees:
             self.consent(lab, request)
         successor = self._machine(self._host)
@@ -76,7 +77,7 @@ class Cutting(Founding):
         self._player.play_until(partial(self._run, lab, approve))
 
 
-def _own_requests(kind: type) -> list[Intention]:
-    rules = Governance(club_named(CLUB))
+def _own_requests(lab: Lab, kind: type) -> list[Intention]:
+    rules = Governance(club_named(f"{CLUB}/{lab.name}"))
     own = (request for request in rules.own_requests() if not rules.is_being_withdrawn(request))
     return [request for request in own if isinstance(request.changes[0], kind)]

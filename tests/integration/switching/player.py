@@ -31,6 +31,7 @@ from tests.worlds.life.labs.founding import RELAY, Founding
 from tests.worlds.life.labs.jobs import Job, JobState
 from tests.worlds.life.labs.steering import SettingChange
 from tests.worlds.life.labs.story import Blow, Lab
+from tests.worlds.life.machine import Machine
 from tests.worlds.life.world import LifeWorld
 
 STALL_S = 180.0
@@ -72,17 +73,24 @@ class Player:
         self._relay_back_at = 0.0
         self._restoring: set[str] = set()
         self._has_copies = False
+        self._has_lost_node: set[str] = set()
+        """The labs whose jobs still run without one of their nodes."""
         world.has_reference = True
         world.watch = self._watch
         world.hub.relays[RELAY] = self._answering_at_relay
 
     def add_job(self, lab: Lab) -> Job:
         """Give a lab its machine and its scheduler."""
-        machine = self.world.add(lab.name)
-        machine.has_scheduler = True
-        machine.has_open_port = False
-        machine.clock_off_s = lab.clock_off_s
-        return Job(self.world, lab, [machine], self.met, hosts=lab is self.story.labs[0])
+        first = self.world.add(lab.name)
+        first.nodes = lab.boxes
+        with_own_command = range(2, lab.boxes + 1) if not self.story.has_cuts else ()
+        machines = [first, *(Machine(f"{lab.name}-{number}", first.disk) for number in with_own_command)]
+        for machine in machines:
+            machine.has_scheduler = True
+            machine.has_open_port = False
+            machine.clock_off_s = lab.clock_off_s
+            self.world.machines[machine.name] = machine
+        return Job(self.world, lab, machines, self.met, hosts=lab is self.story.labs[0])
 
     def _answering_at_relay(self) -> str:
         """A relay passes a call to the host's participant, or else to whoever has been attached for longest."""
@@ -121,6 +129,11 @@ class Player:
 
     def _poll(self, job: Job) -> None:
         machine = job.machines[0]
+        for box in job.machines[1:]:
+            if not (box.folder.exists() or box.programs):  # the lab's first command has taken its place
+                self.met.add("cuts for a lab that had several boxes")
+                job.machines = [other for other in job.machines if other is not box]
+                del self.world.machines[box.name]
         if job.name in self._restoring and job.state is JobState.QUEUED:
             self._restoring.remove(job.name)
             self.met.add("old folder")
@@ -143,7 +156,7 @@ class Player:
         world = self.world
         if self.step >= 3 and not self._has_copies and any(strike.restores for strike in self._strikes):
             self._has_copies = True
-            for machine in world.machines.values():
+            for machine in (job.machines[0] for job in self.jobs.values()):
                 shutil.copytree(machine.folder, machine.disk / "copy", symlinks=True)
         if self._relay_down is not None and self.step >= self._relay_down[0]:
             self.met.add("relay down")
@@ -163,7 +176,10 @@ class Player:
 
     def strike(self, strike: Strike) -> None:
         """Take a lab's job away."""
-        if self.jobs[strike.lab].strike(strike.blow, strike.away_s):
+        if strike.is_of_one_node and self.jobs[strike.lab].lose_node(strike.away_s):
+            self._may_lose = True
+            self._has_lost_node.add(strike.lab)
+        elif self.jobs[strike.lab].strike(strike.blow, strike.away_s):
             self.met.add(f"{strike.blow} at {strike.moment if isinstance(strike.moment, str) else 'a step'}")
             if isinstance(strike.moment, str):
                 self.met.add(f"a blow at {strike.moment}")
@@ -184,6 +200,8 @@ class Player:
         spec = home.spec
         decision = home.participant.context.decision
         first = spec.checkpoint.first_timeline
+        if len(set(spec.mesh.nodes)) > 1:
+            self.met.add("several nodes")
         if home.participant.context.process.is_interrupted:
             self._moments.add("a hand-over")
         if self._run is None or first > self._run.checkpoint.first_timeline:
@@ -222,13 +240,15 @@ class Player:
         elif step > self.step + 1:
             self.world.problems.append(f"the training leaps from step {self.step} to {step}")
         elif step > self.step and all(job.state is JobState.RUNNING for job in self.jobs.values()):
-            self._may_lose = False
+            self._may_lose = bool(self._has_lost_node)
         self._moved_at = self.world.now if step != self.step else self._moved_at
         self.step = step
 
     def _check_progress(self) -> None:
         world = self.world
         running = {name for name, job in self.jobs.items() if job.state is JobState.RUNNING}
+        self._has_lost_node &= running
+        running -= self._has_lost_node
         is_hindered = world.now < self._relay_back_at or self.is_finished
         if running != self._running or is_hindered or not self._can_train(running):
             self._running = running

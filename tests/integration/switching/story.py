@@ -33,6 +33,8 @@ class Strike:
     delay_s: float = 0.0
     restores: bool = False
     """Whether the lab then puts back the folder that it has had at the training's third step."""
+    is_of_one_node: bool = False
+    """Whether only a further node fails, if the lab's stages are on several then."""
 
 
 MOMENTS = ("a hand-over", "a signature", "a new run")
@@ -112,6 +114,9 @@ OCCURRENCES = (
     "a cut without the host",
     "a wait of too few labs",
     *(f"a blow at {moment}" for moment in MOMENTS),
+    "several nodes",
+    "a lost node",
+    "cuts for a lab that had several boxes",
     "old folder",
     "relay down",
     "a lab that has left",
@@ -153,6 +158,21 @@ def story_of(seed: int) -> Story:
     if not change and rng.random() < 0.4:
         story = _with_new_cuts(rng, story)
     return _with_one_lost_disk(_with_returns(_with_successor(story)))
+
+
+def with_nodes(story: Story) -> Story:
+    """Give some labs several nodes in two thirds of the stories. The rest of the story stays as it is."""
+    rng = random.Random(f"nodes {story.seed}")
+    if rng.random() < 1 / 3:
+        return story
+    names = [lab.name for lab in story.labs]
+    sizes = {name: rng.choice([2, 2, 3]) for name in rng.sample(names, rng.randint(1, 3))}
+    labs = tuple(replace(lab, boxes=sizes.get(lab.name, 1)) for lab in story.labs)
+    strikes = (replace(strike, is_of_one_node=rng.random() < 0.4) for strike in story.strikes)
+    story = replace(story, labs=labs, strikes=tuple(strikes))
+    if (wanted := story.new_cuts) is not None and wanted.newcomer is not None:
+        story = replace(story, new_cuts=replace(wanted, newcomer=replace(wanted.newcomer, boxes=rng.choice([1, 2]))))
+    return story
 
 
 def _with_successor(story: Story) -> Story:

@@ -14,11 +14,12 @@ from orchestrator.club.log import switch_rules
 from orchestrator.club.log.changes import CutAnew, Intention, Model, SwitchCut
 from orchestrator.club.log.rules import RuleError, changed
 from orchestrator.club.switching.cut_text import held_layers
-from orchestrator.club.switching.cuts import approved_plan, labs_of
+from orchestrator.club.switching.cuts import approved_plan, labs_of, own_seats, seats_on_nodes
+from orchestrator.club.switching.job_nodes import Node
 from orchestrator.club.system import System
 from orchestrator.config.run_config import RunConfig
 from sharding.plan.layer_shares import LayerShares
-from tests.orchestrator.club.labs import CARDS, TWO_RANKS, is_ready
+from tests.orchestrator.club.labs import CARDS, FOUNDING, TWO_RANKS, is_ready
 from tests.releases.labs import LABS, site_folder
 
 SLOW = "{device: cpu, tflops: 0.0001, ranks: 2}"
@@ -39,11 +40,52 @@ def test_four_labs_approve_a_cut_for_each_three_within_their_shares(labs):
     assert labs.notice("A") == notice
 
 
+def test_a_labs_nodes_are_consecutive_stages_of_one_job_and_share_one_limit(labs):
+    half = "{device: cpu, tflops: 0.00005}"
+    printed = labs.found(FOUR | {"A": (half, half), "B": (half, half, half)}, *CUTS)
+    assert "sbatch --nodes=2 my-runs/slurm.sbatch host" in printed
+    assert "sbatch --nodes=3 my-runs/slurm.sbatch join" in labs.run("B", "join", "--approve", FOUNDING)
+    state = ClubFolder.at(labs.box("B")).state()
+    assert len(state.labs.cuts) == 5 and len(state.charter.trustees) == 4
+    for cut in state.labs.cuts:
+        assert labs_of(cut) <= cut.seats.keys()
+        nodes = [seat.node for seat in seats_on_nodes(cut, "B").values()]
+        assert nodes == list(range(len(nodes))) and bool(nodes) == ("B" in labs_of(cut))
+        assert not seats_on_nodes(cut, "C")
+    stages = [founder.stage for founder in own_seats(state.notice, "B")]
+    assert stages == list(range(stages[0], stages[0] + len(stages)))
+    assert all(len(layers - {0, 13}) <= 6 for layers in held_layers(state).values())
+    for lab, names in {"A": ["A", "A-2"], "B": ["B", "B-2", "B-3"]}.items():
+        assert [folder.name for folder in labs.box(lab).parent.iterdir()] == [lab]
+        assert sorted(key.parent.name for key in labs.box(lab).glob("*/identity.key")) == names
+
+
+def test_labs_with_nodes_keep_their_keys_when_they_found_again_with_one_cut_or_with_several(labs):
+    machines = dict.fromkeys("ABC", (SLOW, SLOW))
+    labs.found(machines, *CUTS, stages=6)
+    declared = (labs.mail / "B.declaration").read_bytes()
+    assert "Repeat `tessera host --sites`" in labs.run("A", "host", "--found", "layout.majority_cuts=false", code=2)
+    for has_cuts in (False, True):
+        labs.found(machines, *CUTS, f"layout.majority_cuts={has_cuts}", stages=6)
+        assert (labs.mail / "B.declaration").read_bytes() == declared
+        assert is_ready(labs, "B") and labs.box("B-2").exists() != has_cuts
+        assert has_cuts or is_ready(labs, "B-2")
+
+
+@pytest.mark.parametrize("command", ["host", "join"])
+def test_a_job_with_too_few_nodes_is_refused_and_a_further_node_leaves_all_to_the_first(labs, monkeypatch, command):
+    labs.found(FOUR | {"A": (SLOW, SLOW), "B": (SLOW, SLOW)}, *CUTS)
+    lab = {"host": "A", "join": "B"}[command]
+    monkeypatch.setattr(System, "job_nodes", lambda *_: [Node("first")])
+    assert "in a Slurm job with --nodes=2" in labs.run(lab, command, code=2)
+    monkeypatch.setenv("SLURM_NODEID", "1")
+    assert labs.run(lab, "join") == ""
+
+
 @pytest.mark.parametrize(
     ("machines", "setting", "need"),
     [
         (dict.fromkeys("AB", (TWO_RANKS,)), "layout.max_model_share=0.6", "3 to 8 labs"),
-        (FOUR | {"B": (SLOW, SLOW)}, "layout.replicas=1", "one node for each lab, unlike B"),
         (FOUR, "serve.after_training=true", "serve.after_training=false"),
     ],
 )

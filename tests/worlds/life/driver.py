@@ -21,7 +21,7 @@ from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.participants.site_shares import held_before
 from orchestrator.run.participants.site_tickets import site_genesis, site_specs
 from orchestrator.run.preparation.resolve import resolve_config
-from orchestrator.testing.home import Home
+from orchestrator.testing.home import Condition, Home
 from tests.worlds.life.machine_world import MachineWorld
 from tests.worlds.life.program import Program
 
@@ -114,7 +114,7 @@ class SimulatedRun:
     def _outcome(self, home: Home) -> str:
         runtime = home.runtime
         if runtime is None:
-            return "stopped" if home.gone else ""
+            return "stopped" if home.gone or home.condition is Condition.MACHINE_CRASHED else ""
         self.steps = len(runtime.log.records)
         if runtime.log.damaged_checkpoint is not None:
             self._end = replace(self._end, damaged=CheckpointId(*runtime.log.damaged_checkpoint).folder)

@@ -40,6 +40,8 @@ class Machine:
     """Its participant, once it has had one."""
     further_homes: list[Home] = field(default_factory=list, kw_only=True)
     """The participants of its further stages in its last run."""
+    nodes: int = field(default=1, kw_only=True)
+    """The nodes of its job, if its one command has them all."""
     meets_since: float | None = field(default=None, kw_only=True)
     """The time since which its waiting command answers at the relay."""
     job_ends_at: float = field(default=math.inf, kw_only=True)

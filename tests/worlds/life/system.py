@@ -17,6 +17,7 @@ from checkpoint.sealing.charter import Charter
 from orchestrator.club.folder.host_record import Training
 from orchestrator.club.network.asking import Network, Result
 from orchestrator.club.network.lobby import LobbyPort
+from orchestrator.club.switching.job_nodes import Node
 from orchestrator.club.system import CommandSystem
 from orchestrator.config.run_config import RunConfig
 from orchestrator.config.tickets import Ticket
@@ -28,6 +29,7 @@ from orchestrator.run.joining.role import RunEnded
 from orchestrator.run.joining.system import Run
 from orchestrator.run.joining.ticket_config import joining_config
 from orchestrator.run.local.shared_home import Place
+from sharding.local_config import LocalConfig
 from tests.worlds.life.driver import SimulatedRun
 from tests.worlds.life.machine import Machine
 from tests.worlds.life.machine_world import MachineWorld
@@ -142,6 +144,14 @@ class SimulatedSystem(CommandSystem):
             yield
         finally:
             machine.meets_since = None
+
+    def job_nodes(self, local: LocalConfig) -> Sequence[Node]:
+        machine = self._world.current
+        return [Node(f"{machine.name} {number}") for number in range(machine.nodes)]
+
+    @property
+    def is_further_node(self) -> bool:
+        return "-" in self._world.current.name
 
     @property
     def is_interrupted(self) -> bool:

@@ -26,12 +26,15 @@ from orchestrator.run.slurm.common_start import Hold, IdleRule, Requeue, Wait
 from orchestrator.run.slurm.idle_watch import IdleState
 from orchestrator.telemetry.format.states import ABSENT
 from orchestrator.telemetry.incidents.waiting import awaited_members
+from orchestrator.testing.home import Condition
 from tests.worlds.life.labs.story import FURTHER_STEPS, IDLE_LIMIT_S, Blow, Lab
 from tests.worlds.life.machine import CLUB, Machine
 from tests.worlds.life.world import LifeWorld, host_options
 
 KILL_WAIT_S = 30.0
 """Slurm's default time between SIGTERM and SIGKILL."""
+NODE_WATCH_S = 60.0
+"""The longest time until `NodeWatch` hears from Ray that a node is dead."""
 
 
 class JobState(Enum):
@@ -146,6 +149,27 @@ class Job:
         self._requeue()
         return True
 
+    def lose_node(self, away_s: float = 0.0) -> bool:
+        """Let a further node of the job's one command fail, and return whether such a node has had a stage."""
+        world = self._world
+        homes = [home for home in self.machines[0].further_homes if home.up and home.spec.mesh.nodes]
+        if not homes or self.state is not JobState.RUNNING:
+            return False
+        home = world.kernel.rng.choice(homes)
+        self._met.add("a lost node")
+        self._tell(f"FAULT: the node of {home.name} fails")
+        self._begin = max(self._begin, world.now + away_s)
+        world.end_participant(home, Condition.MACHINE_CRASHED)
+        world.page_cache.lose(home.folder, world.kernel.rng)
+        attempt = self.starts_at
+
+        def requeue() -> None:
+            if self.starts_at == attempt:
+                self._signal()
+
+        world.kernel.after(world.kernel.rng.uniform(1.0, NODE_WATCH_S), requeue)
+        return True
+
     def _start(self) -> None:
         world = self._world
         self.state = JobState.RUNNING
@@ -168,13 +192,14 @@ class Job:
     def _command(self, machine: Machine) -> None:
         world = self._world
         console = world.console(machine)
+        box = f"{CLUB}/{machine.name}" if machine.folder.exists() else CLUB  # cuts leave a lab one folder
         if self.hosts and machine is self.machines[0]:
             further = [f"train.steps={FURTHER_STEPS}", *self._settings] if self._continues else []
             code = host_command(host_options(continues=self._continues, set=further), console, world.system)
-        elif (folder := hosting_labs_folder(f"{CLUB}/{machine.name}")) is not None:
+        elif (folder := hosting_labs_folder(box)) is not None:
             code = host_command(arguments_in(folder, [], continues=self._continues), console, world.system)
         else:
-            ticket, settings = remembered_join(f"{CLUB}/{machine.name}", [])
+            ticket, settings = remembered_join(box, [])
             code = runner.join(
                 Ticket.decode(ticket, is_renewed), settings, console, world.system, continues=self._continues
             )

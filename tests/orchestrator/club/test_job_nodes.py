@@ -1,0 +1,121 @@
+"""The nodes of a lab's job: their check, the stage that each gets, and the loss of one."""
+
+from __future__ import annotations
+
+import os
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from actors.shards.memory_fit import FreeMemory
+from orchestrator.club import driver_features
+from orchestrator.club.formats.labs import SeatPlan
+from orchestrator.club.switching import job_nodes
+from orchestrator.club.switching.job_nodes import Node, checked_nodes, placement
+from orchestrator.config.run_config import ConfigError
+from orchestrator.planning.machines.box import Degrees
+from orchestrator.run.doctor.device_proof import DeviceError
+from sharding.devices import NO_DIRECT_TRANSFERS
+from sharding.local_config import LocalConfig
+
+GIB = 2**30
+LOCAL = LocalConfig()
+
+
+def seat(cards, gib):
+    return SeatPlan(cards, Degrees(data_parallel=cards), card_bytes=gib * GIB)
+
+
+def node(host, cards, gib):
+    return Node(host, (gib * GIB,) * cards)
+
+
+def test_equal_nodes_get_the_seats_in_order_and_unequal_ones_the_seat_that_needs_them():
+    equal = [node(host, 4, 80 - number) for number, host in enumerate("xyz")]
+    assert placement({"east": seat(4, 80), "east-2": seat(4, 80)}, equal, LOCAL) == {"east": "x", "east-2": "y"}
+    seats = {"east": seat(2, 24), "east-2": seat(8, 24), "east-3": seat(2, 80)}
+    unequal = [node("x", 2, 80), node("y", 8, 24), node("z", 2, 24)]
+    assert placement(seats, unequal, LOCAL) == {"east": "z", "east-2": "y", "east-3": "x"}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "said"),
+    [
+        ([], "this command has 1: run it in a Slurm job with --nodes=2"),
+        ([node("x", 4, 80), node("y", 3, 80)], "east-2 needs a node with 4 GPUs of 80 GiB"),
+        ([node("x", 4, 40), node("y", 4, 80)], "east-2 needs a node with 4 GPUs of 80 GiB"),
+    ],
+)
+def test_nodes_that_do_not_fit_are_refused_with_what_to_ask_for(nodes, said):
+    with pytest.raises(ConfigError, match=said):
+        placement({"east": seat(4, 80), "east-2": seat(4, 80)}, nodes, LOCAL)
+
+
+def test_outside_of_a_job_the_stages_on_processors_share_this_machine():
+    on_processor = SeatPlan(1, Degrees(), on_gpu=False)
+    assert placement({"east": on_processor, "east-2": on_processor}, [], LOCAL) == {}
+
+
+@pytest.fixture
+def job(monkeypatch, capsys):
+    """A job of three nodes with two GPUs each. Its `trials` has what the trial of a host's GPUs does."""
+    job = SimpleNamespace(hosts=["x", "y", "z"], trials={}, tried=[])
+    monkeypatch.setattr(os, "environ", {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "3"})
+    monkeypatch.setattr(socket, "gethostname", lambda: "x")
+    monkeypatch.setattr(job_nodes, "free_memory", lambda: FreeMemory(GIB, (GIB, GIB)))
+    monkeypatch.setattr(job_nodes, "complete_lists", lambda: None)
+
+    def trial(config, console):
+        job.tried.append((socket.gethostname(), config.local.world_size))
+        job.trials.get(socket.gethostname(), lambda: None)()
+
+    def srun(command, **options):
+        for host in job.hosts:
+            with monkeypatch.context() as task:
+                task.setattr(os, "environ", dict(options["env"]))
+                task.setattr(socket, "gethostname", lambda host=host: host)
+                task.setattr("sys.argv", command[command.index(job_nodes.__name__) :])
+                job_nodes.main()
+        return SimpleNamespace(stdout=f"A prolog greets.\n{capsys.readouterr().out}".encode())
+
+    monkeypatch.setattr(job_nodes, "check_own_devices", trial)
+    monkeypatch.setattr(job_nodes, "subprocess", SimpleNamespace(run=srun, DEVNULL=None, PIPE=None))
+    return job
+
+
+def test_further_nodes_try_all_their_gpus_once_in_a_job_and_a_bad_bus_of_one_counts_for_its_stage(job):
+    job.trials["z"] = lambda: os.environ.update({NO_DIRECT_TRANSFERS: "1"})
+    for _ in range(2):
+        assert [(node.host, len(node.gpus)) for node in checked_nodes(LOCAL)] == [("x", 2), ("y", 2), ("z", 2)]
+    assert job.tried == [("y", 2), ("z", 2)]
+    assert os.environ[NO_DIRECT_TRANSFERS] == "1"
+
+
+def test_a_faulty_or_silent_node_fails_the_start(job):
+    def wrong():
+        raise DeviceError("Its GPU computes wrongly.")
+
+    job.trials["y"] = wrong
+    with pytest.raises(DeviceError, match="y: Its GPU computes wrongly"):
+        checked_nodes(LOCAL)
+    job.hosts.remove("y")
+    with pytest.raises(DeviceError, match="1 of this job's 3 nodes could not be checked"):
+        checked_nodes(LOCAL)
+
+
+def test_a_job_requeues_once_when_a_node_with_a_stage_has_died(monkeypatch):
+    living = dict.fromkeys("xyz", "")
+    said = []
+    monkeypatch.setattr(driver_features, "living_hosts", lambda: living)
+    monkeypatch.setattr(driver_features, "is_running", lambda: True)
+    monkeypatch.setattr(driver_features, "requeue", lambda: said.append("requeue"))
+    config = SimpleNamespace(mesh=SimpleNamespace(nodes=["x", "y"]))
+    watch = driver_features.NodeWatch(SimpleNamespace(config=config, notify=said.append))
+    del living["z"]
+    watch.status(None)
+    assert not said
+    del living["y"]
+    watch.status(None)
+    watch.status(None)
+    assert "has lost y" in said[0] and said[1:] == ["requeue"]
