@@ -31,10 +31,10 @@ DAYS = 720
 MONTHS = 24
 """The drawn months with uneven stays. The rules were tuned on others, whose seeds begin at 100."""
 CENTRES = {
-    "centres": (["centres_32b.yaml"], "centres_10g.participants.yml"),
-    "h100_100g": ([], "h100_100g.participants.yml"),
+    "centres": (RUN_CONFIGS / "centres.yaml", RUN_CONFIGS / "centres.participants.yml"),
+    "h100_100g": (RUN_CONFIGS / "labs.yaml", CASES / "h100_100g.participants.yml"),
 }
-"""What each of these cases adds to the shipped config, and its participants file."""
+"""The config and the participants file of each case with H100s."""
 
 
 @dataclass(frozen=True)
@@ -65,9 +65,8 @@ class Club:
     @staticmethod
     def of_centres(name: str) -> Club:
         """Plan one of `CENTRES`."""
-        configs, participants = CENTRES[name]
-        paths = [RUN_CONFIGS / "labs.yaml", *(CASES / config for config in configs)]
-        return Club.of_plan(planned([str(path) for path in paths], CASES / participants))
+        config, participants = CENTRES[name]
+        return Club.of_plan(planned([str(config)], participants))
 
     @staticmethod
     def of_plan(plan: RunPlan) -> Club:

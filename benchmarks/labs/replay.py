@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -23,7 +23,7 @@ from orchestrator.run.slurm import common_start
 RESTART_S = 15.0
 """A lab's command is silent for this long when it starts, and again after each run."""
 CALM_S = 900.0
-"""While nothing has changed for a minute, the rules are asked only this often, and at their deadlines."""
+"""While nothing changes, the rules are asked only this often, and at their deadlines."""
 REQUEUE_S = 120.0
 """Slurm keeps a requeued job from starting for this long, which is the default of its `cred_expire`."""
 
@@ -62,17 +62,20 @@ class _Lab:
     job: Job
     """The running one, or the next one."""
     idle: common_start.IdleRule | None = None
-    """That of its running job."""
+    """That of its running job's command."""
     switch: rule.SwitchRule | None = None
     word: rule.Presence | None = None
     """What the others have last heard of it."""
     heard_at: float = -math.inf
     silent_until: float = 0.0
+    settled_at: float = 0.0
     is_running: bool = False
     is_leaving: bool = False
     has_stepped: bool = False
+    """Whether its command has seen a step."""
     waits_until: float = math.inf
     fruitless_starts: int = 0
+    """Its attempts since the last step, with the running one."""
     stalled_since: float = math.inf
     queues_s: list[float] = field(default_factory=list)
 
@@ -138,16 +141,15 @@ class Replay:
     def _sleep(self, end: float) -> None:
         now = self._now
         run = self._run
-        is_calm = now > self._changed_at + rule.ABSENT_S + RESTART_S
         due = [end]
         if any(lab.idle is not None for lab in self._labs.values()):  # otherwise there is no rule to ask
-            due.append(now + (CALM_S if is_calm else rule.BEAT_S))
+            due.append(now + CALM_S)
+            # The others hear of a change with the next call, and their answers with the one after it.
+            due += [at + beats * rule.BEAT_S for at in (self._changed_at, *self._deadlines()) for beats in range(3)]
         if run.phase in (_Phase.STARTING, _Phase.SAVING):
             due.append(run.until)
         for lab in self._labs.values():
             due += [lab.job.start, lab.job.end - self._notice_s, lab.job.end, lab.waits_until]
-        if run.phase is _Phase.RESTING:
-            due += [since + self._config.layout.lost_lab_wait_s for _, since in run.lacks_since.values()]
         self._now = min(at for at in due if at > now)
         for lab in self._labs.values():
             if lab.heard_at == now:  # it has gone on calling meanwhile
@@ -157,6 +159,21 @@ class Replay:
             self.outcome.stalled_s += self._now - now
         self.outcome.allocated_s += (self._now - now) * len(allocated)
         self.outcome.training_s += (self._now - now) * (run.phase is _Phase.TRAINING) * len(self._members())
+
+    def _deadlines(self) -> Iterator[float]:
+        """Yield the times at which a `SwitchRule` may decide otherwise, although no job has come or gone."""
+        for lab in self._labs.values():
+            yield lab.silent_until
+            yield lab.settled_at
+            if lab.word is not None and lab.heard_at < self._now:
+                yield lab.heard_at + rule.ABSENT_S
+                yield lab.heard_at + rule.ABSENT_S + self._switch_s
+        if self._run.phase is _Phase.RESTING and self._run.step > self._checkpoint_step:
+            yield from (since + self._config.layout.lost_lab_wait_s for _, since in self._run.lacks_since.values())
+
+    @property
+    def _checkpoint_step(self) -> int:
+        return self._run.checkpoint.commit if self._run.checkpoint else 0
 
     def _members(self) -> list[_Lab]:
         return [lab for name, lab in self._labs.items() if name in self._cuts[self._run.cut].labs]
@@ -193,6 +210,7 @@ class Replay:
         self.outcome.learned += 1 / self._cuts[run.cut].token_factor
         for lab in self._members():
             lab.has_stepped = True
+            lab.fruitless_starts = 0
         if run.step % self._config.train.local_snapshot_interval == 0:
             run.saved_step = run.step
         if run.step % self._config.checkpoint.interval == 0:
@@ -218,7 +236,10 @@ class Replay:
             if lab.is_running:
                 lab.is_running = False
                 lab.switch = None
-                lab.silent_until = self._now + RESTART_S
+                assert lab.idle is not None
+                if lab.has_stepped:  # the real rule hears of that within a second
+                    lab.idle.handle(self._now, "", has_stepped=True)
+                self._begin_command(lab, lab.idle.idle_since, lab.idle.stalled_since)
 
     def _start(self, lab: _Lab) -> None:
         lab.is_running = True
@@ -230,6 +251,8 @@ class Replay:
 
     def _sign(self, lab: _Lab, switch: rule.Switch) -> None:
         run = self._run
+        if run.signatures.get(lab.name) != switch:
+            self._changed_at = self._now
         run.closed.add(lab.name)
         run.signatures[lab.name] = switch
         if Counter(run.signatures.values())[switch] < self._quorum:
@@ -257,12 +280,18 @@ class Replay:
 
     def _begin_job(self, lab: _Lab) -> None:
         lab.queues_s.append(lab.job.queued_s)
+        lab.fruitless_starts += 1
+        self._begin_command(lab, math.inf, lab.stalled_since)
+
+    def _begin_command(self, lab: _Lab, idle_since: float, stalled_since: float) -> None:
+        lab.has_stepped = False
         lab.idle = common_start.IdleRule(
             self._config.mesh,
             queued_s=lab.job.queued_s,
-            fruitless_starts=lab.fruitless_starts,
+            fruitless_starts=max(0, lab.fruitless_starts - 1),
             recent_queues_s=lab.queues_s,
-            stalled_since=lab.stalled_since,
+            idle_since=idle_since,
+            stalled_since=stalled_since,
         )
         lab.silent_until = self._now + RESTART_S
         self._changed_at = self._now
@@ -280,14 +309,13 @@ class Replay:
         elif lab.is_running:
             self._enter(_Phase.RESTING)
         assert lab.idle is not None
-        fruitless_starts = 0 if lab.has_stepped else lab.fruitless_starts + 1
         self._labs[lab.name] = _Lab(
             lab.name,
             lab.scheduler,
             lab.scheduler.submit(eligible),
             word=lab.word,
             heard_at=lab.heard_at,
-            fruitless_starts=fruitless_starts,
+            fruitless_starts=lab.fruitless_starts,
             stalled_since=lab.idle.stalled_since,
             queues_s=lab.queues_s,
         )
@@ -308,7 +336,7 @@ class Replay:
                     self._hand_over()
                 case rule.Switch():
                     self._sign(lab, effect)
-                case rule.Wait(reason):
+                case rule.Wait(reason) if self._run.phase is not _Phase.SAVING or not lab.is_running:
                     awaited = reason
                     if self._run.phase is _Phase.RESTING:
                         self._stopped_at = None
@@ -331,6 +359,7 @@ class Replay:
 
     def _switch_rule(self, lab: _Lab) -> rule.SwitchRule:
         if lab.switch is None:
+            lab.settled_at = self._now + rule.SETTLE_S
             lost_wait_s = self._config.layout.lost_lab_wait_s
             handed_over_at = self._run.handed_over_at.get(lab.name, -math.inf)
             lab.switch = rule.SwitchRule(

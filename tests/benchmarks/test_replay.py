@@ -54,6 +54,12 @@ def test_by_default_waiting_labs_are_away_only_while_slurm_requeues_them():
     assert outcome.learned > played(12, **away).learned + 40  # those wait for the next full hour
 
 
+def test_a_few_steps_between_two_long_waits_renew_the_idle_limit_and_are_kept():
+    patient = replace(CONFIG, mesh=replace(CONFIG.mesh, idle_limit_s=0.0))
+    outcome = played(10, patient, a=[(0, 4), (5.35, 5.6), (7, 1000)], b=[(0, 4)])
+    assert outcome.requeues == 0 and outcome.lost_steps == 0
+
+
 def test_a_weekend_without_the_others_holds_no_job():
     outcome = played(72, a=[(0, 4), (64, 1000)], b=[(0, 4), (64, 1000)])
     assert outcome.holds == 0 and outcome.learned > 11 * 60
@@ -77,7 +83,7 @@ def drawn(days, killed_share=0.0, cuts=CUTS):
 
 @pytest.mark.slow
 def test_labs_with_queues_are_as_fast_as_planned_and_lose_steps_only_to_kills():
-    days = 100
+    days = 400  # the steps of 100 days scatter by 7 %
     outcome = drawn(days)
     presences = presences_with_cuts(CUTS, dict.fromkeys("abcd", 0.7), CONFIG.mesh, NOTICE_S)
     planned = steps_per_s(CUTS, presences) * days * 24 * HOUR_S
