@@ -31,7 +31,7 @@ from sharding.parallel.slices import parameter_slices
 from sharding.plan.partition import StageSpec
 
 if TYPE_CHECKING:
-    from sharding.generic.pooled_cache import PooledCache
+    from sharding.generation.pooled_cache import PooledCache
 
 PADDED_TOKENS = 1 << 15
 """A pass gathers one layer's cache of at most this many tokens, with the padding, unless it has a single sequence."""
@@ -140,7 +140,7 @@ class BatchedModuleLayers:
 
     def forward(self, weights: ModuleWeights, spans: Sequence[Span], ids_R: Tensor, x_RW: Tensor | None) -> Tensor:
         """Return the rows for the next stage, or for the head."""
-        from sharding.generic.pooled_cache import PooledCache  # it imports transformers
+        from sharding.generation.pooled_cache import PooledCache
 
         module = weights.module
         assert isinstance(module, GenericStage)

@@ -17,7 +17,7 @@ from sharding.engine.engine import EngineSpec
 from sharding.engine.host_stash import HostStash
 from sharding.generation.batch import Batch, NewSequence
 from sharding.generation.engine import ServingEngine
-from sharding.generic.pooled_cache import _PooledLayer
+from sharding.generation.pooled_cache import _PooledLayer
 from sharding.local_config import LocalConfig
 from sharding.model.interface import PassContext
 from sharding.model.stage import build_stage

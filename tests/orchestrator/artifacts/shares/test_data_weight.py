@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.artifacts.shares.division import VersionData, shares_of
 from orchestrator.artifacts.shares.lineage import lineage_of
-from orchestrator.artifacts.shares.payees import Payees
+from orchestrator.artifacts.shares.shares import Payees
 from orchestrator.artifacts.shares.stored_runs import StoredRuns
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.telemetry.ledger.shares_config import SharesConfig
