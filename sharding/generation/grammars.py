@@ -21,10 +21,10 @@ KEPT_GRAMMARS = 8
 """This many compiled grammars are kept, for the other answers of their requests and for later ones."""
 
 
-def parser_limits(symbols: int = MAX_SYMBOLS) -> LLParserLimits:
+def parser_limits() -> LLParserLimits:
     """Return the limits of llguidance. Those of a step are so high that a grammar which compiles can be followed."""
     return LLParserLimits(
-        max_grammar_size=symbols,
+        max_grammar_size=MAX_SYMBOLS,
         max_items_in_row=2 * MAX_SYMBOLS,
         step_max_items=10 * MAX_SYMBOLS,
         step_lexer_fuel=4_000_000,
@@ -58,8 +58,7 @@ def grammar_tokenizer(packed: bytes) -> LLTokenizer:
 
 
 def _compiled(tokenizer: LLTokenizer, grammar: bytes) -> LLMatcher:
-    # Gateways of earlier releases accept larger grammars.
-    return LLMatcher(tokenizer, grammar.decode(errors="replace"), log_level=0, limits=parser_limits(10 * MAX_SYMBOLS))
+    return LLMatcher(tokenizer, grammar.decode(errors="replace"), log_level=0, limits=parser_limits())
 
 
 class Grammars:
