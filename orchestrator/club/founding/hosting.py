@@ -280,8 +280,9 @@ def checked_declaration(training: Training, invited: Sequence[str], path: Path) 
 
 
 def _as_hashed(lab: Declaration) -> dict[str, Any]:
-    """A founding of release 0.11.0 keeps its hash."""
-    return {name: value for name, value in asdict(lab).items() if name != "second" or value}
+    """Leave out the later fields that are not set, so that a founding of an earlier release keeps its hash."""
+    later = ("second", "cores")
+    return asdict(lab, dict_factory=lambda items: {name: value for name, value in items if value or name not in later})
 
 
 def _founding(

@@ -90,6 +90,8 @@ class ParticipantEntry:
     """The bus bandwidth between its cards, from `tessera doctor --device`. If not given: a published one."""
     ranks: Annotated[int, Interval(ge=1, le=64)] = 1
     """With `device: cpu`: how many processes share its stage, as cards would. Each has the speed of `tflops`."""
+    cores: Annotated[int, Interval(ge=1, le=4096)] | None = None
+    """The CPU cores of the node, or Slurm's `--cpus-per-task`. If not given: about 4 for each GPU."""
 
 
 @dataclass(frozen=True)
@@ -448,7 +450,7 @@ def _meant(key: str, value: Any) -> Any:
     if not isinstance(value, str):
         return value
     try:
-        if key in ("count", "gpus", "ranks"):
+        if key in ("count", "gpus", "ranks", "cores"):
             return whole_number(key, value)
         if key.endswith(("_mbps", "_gbps")) or key in ("tokens_per_s", "tflops", "gb_per_day", "main_memory_gib"):
             check_point(key, value)
@@ -506,7 +508,7 @@ def _participant(
         machine_memory=(entry.main_memory_gib or math.inf) * 2**30,
         stay_s=entry.stay_hours * HOUR_S,
         box=_box(entry),
-        free_cores=cores_beside(entry.gpus, None),
+        free_cores=cores_beside(entry.gpus, entry.cores),
     )
     if entry.gpu is None:
         if entry.device == "gpu" or (entry.device is None and flops >= FASTEST_CPU):

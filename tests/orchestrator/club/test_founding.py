@@ -16,6 +16,7 @@ from orchestrator.club.folder.host_record import FILE
 from orchestrator.club.folder.remembered import remembered_join
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.founding.declarations import Declaration, read_mailed
+from orchestrator.club.founding.hosting import _as_hashed
 from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.tickets import Ticket
@@ -235,6 +236,12 @@ def test_a_file_that_mail_has_changed_is_read_as_it_was_written(tmp_path, name, 
     written = (STORED / name).read_text().strip()
     (tmp_path / name).write_bytes(MAILED[change](written))
     assert read_mailed(tmp_path / name) == written.encode()
+
+
+def test_a_stored_declaration_is_hashed_as_it_was_written_so_its_club_is_not_founded_again():
+    written = (STORED / "B.declaration").read_bytes()
+    hashed = json.loads(json.dumps(_as_hashed(Declaration.parse(written))))
+    assert hashed == json.loads(written)["declaration"]
 
 
 def test_the_first_format_of_declarations_and_foundings_is_read():

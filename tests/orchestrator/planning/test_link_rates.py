@@ -18,9 +18,12 @@ from orchestrator.planning.layouts.link_rates import (
     pipeline_connections,
 )
 from orchestrator.planning.machines.participant import PlannedParticipant, Site
+from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.offers import _machines, own_offer
+from orchestrator.planning.planner import make_plan
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
+from orchestrator.planning.text.sentences import describe_limit
 
 NETWORK = HomeConnection(5e8, 5e8, 1e-4)
 
@@ -67,6 +70,16 @@ def test_an_average_is_faster_with_more_cores_until_the_gil_is_busy():
     assert one > four > many == more
 
 
+@pytest.mark.parametrize(
+    ("entry", "free"),
+    [("gpus: 1", 4), ("gpus: 8", 24), ("gpus: 8, cores: 96", 88), ("gpus: 8, cores: 8", 1), ("cores: '2'", 1)],
+)
+def test_the_participants_file_gives_the_cores_of_which_each_gpu_takes_one(tmp_path, entry, free):
+    (tmp_path / "nodes.yml").write_text(f"- {{gpu: h100, {entry}}}")
+    (node,) = read_participants(str(tmp_path / "nodes.yml"), float)
+    assert (node.free_cores, node.part(0.5).free_cores) == (free, free / 2)
+
+
 def test_a_job_offers_the_cores_that_slurm_has_given_it(monkeypatch):
     config = load(None, ["model.vocab_size=256"])
     monkeypatch.setattr(offers, "measured_device", lambda *_: ("CPU", 1e11, FreeMemory(1 << 33, (), False), False))
@@ -74,6 +87,17 @@ def test_a_job_offers_the_cores_that_slurm_has_given_it(monkeypatch):
     at_home = own_offer(config, "ann")
     monkeypatch.setenv("SLURM_CPUS_ON_NODE", "48")
     assert [one.free_cores for one in _machines(config, [at_home, own_offer(config, "bob")])] == [4, 47]
+
+
+@pytest.mark.parametrize(
+    ("mbps", "cores", "bound"), [(1000, 64, "link of"), (0, 2, "the CPU cores"), (0, 64, "Python's GIL")]
+)
+def test_the_plan_names_what_bounds_the_traffic(tmp_path, mbps, cores, bound):
+    (tmp_path / "nodes.yml").write_text(f"- {{count: 2, tflops: 10000, up_mbps: {mbps}, cores: {cores}}}")
+    settings = "model.vocab_size=256 model.hidden_size=1024 codec.name=dense layout.stages=2 layout.replicas=1"
+    batch = "train.num_microbatches=32 train.microbatch_size=64 train.seq_len=512"
+    plan = make_plan(load(None, f"{settings} {batch}".split()), str(tmp_path / "nodes.yml"), 1e9)
+    assert bound in describe_limit(plan.configured, plan)
 
 
 def test_neighbours_at_one_site_spare_its_line_and_others_share_it():
