@@ -29,7 +29,8 @@ _LEAVE_IT_OUT = "Set layout.majority_cuts=false to train with one cut."
 
 def second_identity(folder: Path, ticket: Ticket) -> Identity:
     """Return the key with which the lab of a folder holds a further stage, after making it. Raises OSError."""
-    identity = Identity.load_or_create(folder / ticket.name)
+    of_a_box = folder.with_name(ticket.name) / ticket.name  # it may have a seat, and `merge_boxes` brings it here
+    identity = Identity.load_or_create(of_a_box if of_a_box.exists() else folder / ticket.name)
     if not identity.has_certificate:
         ticket.voucher.redeem(identity, (folder / folder.name / "ca.pem").read_bytes())
     return identity

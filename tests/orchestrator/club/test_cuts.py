@@ -10,6 +10,7 @@ import pytest
 from actors.shards.memory_fit import FreeMemory
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import as_noticed
+from orchestrator.club.founding.declarations import Declaration
 from orchestrator.club.log import switch_rules
 from orchestrator.club.log.changes import CutAnew, Intention, Model, SwitchCut
 from orchestrator.club.log.rules import RuleError, changed
@@ -40,6 +41,7 @@ def test_four_labs_approve_a_cut_for_each_three_within_their_shares(labs):
     assert labs.notice("A") == notice
 
 
+@pytest.mark.slow
 def test_a_labs_nodes_are_consecutive_stages_of_one_job_and_share_one_limit(labs):
     half = "{device: cpu, tflops: 0.00005}"
     printed = labs.found(FOUR | {"A": (half, half), "B": (half, half, half)}, *CUTS)
@@ -60,6 +62,7 @@ def test_a_labs_nodes_are_consecutive_stages_of_one_job_and_share_one_limit(labs
         assert sorted(key.parent.name for key in labs.box(lab).glob("*/identity.key")) == names
 
 
+@pytest.mark.slow
 def test_labs_with_nodes_keep_their_keys_when_they_found_again_with_one_cut_or_with_several(labs):
     machines = dict.fromkeys("ABC", (SLOW, SLOW))
     labs.found(machines, *CUTS, stages=6)
@@ -72,6 +75,16 @@ def test_labs_with_nodes_keep_their_keys_when_they_found_again_with_one_cut_or_w
         assert has_cuts or is_ready(labs, "B-2")
 
 
+def test_the_key_of_a_node_that_a_lab_gives_up_holds_the_second_stage_of_its_other_one(labs):
+    labs.invite(FOUR | {"B": (SLOW, SLOW)}, *CUTS)
+    labs.declare("B")
+    before = Declaration.parse((labs.mail / "B.declaration").read_bytes())
+    labs.invite(FOUR, *CUTS)
+    labs.declare("B")
+    assert Declaration.parse((labs.mail / "B.declaration").read_bytes()).second.peer_id == before.boxes[1].peer_id
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["host", "join"])
 def test_a_job_with_too_few_nodes_is_refused_and_a_further_node_leaves_all_to_the_first(labs, monkeypatch, command):
     labs.found(FOUR | {"A": (SLOW, SLOW), "B": (SLOW, SLOW)}, *CUTS)
