@@ -25,7 +25,7 @@ from orchestrator.run.ending.errors import TerminatedError
 from orchestrator.run.ending.interrupts import INTERRUPTED, ignore_sigterm
 from orchestrator.run.ending.own_process import WARNED, terminate_self
 from orchestrator.run.joining import slurm_seats
-from orchestrator.run.slurm import idle_watch, job, requeue, retries, time_limit
+from orchestrator.run.slurm import cluster, idle_watch, job, requeue, retries, time_limit
 from orchestrator.run.slurm.array_tasks import claim_tickets
 from orchestrator.run.slurm.common_start import MAX_FRUITLESS_STARTS, MAX_STALLED_PERIODS
 from orchestrator.run.slurm.idle_watch import IdleState, IdleWatch
@@ -566,3 +566,24 @@ def test_the_time_limit_is_slurms_end_time_and_follows_a_change(slurm, monkeypat
     assert heard(599, f"{RUNNING} EndTime=2027-01-02T18:00:00") == noon
     assert heard(600, f"{RUNNING} EndTime=2027-01-02T18:00:00") == evening
     assert heard(900, f"{RUNNING} EndTime=Unknown") == math.inf
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Slurm and setsid are Linux's")
+def test_inside_a_step_srun_is_no_descendant_and_is_killed_if_a_dead_node_keeps_it(tmp_path, monkeypatch):
+    (tmp_path / "srun").write_text("#!/bin/sh\necho ready\nexec sleep 600\n")
+    (tmp_path / "srun").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    for name, value in {"SLURM_JOB_ID": "7", "SLURMD_NODENAME": "node1", "SLURM_JOB_NUM_NODES": "1"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(cluster.LocalCluster, "__init__", lambda self, *_: setattr(self, "address", "127.0.0.1:1"))
+    monkeypatch.setattr(cluster.LocalCluster, "close", lambda self: None)
+    monkeypatch.setattr(cluster, "EXIT_TIMEOUT_S", 0.01)
+    threads = set(threading.enumerate())
+    nodes = cluster.SlurmCluster(False, 100, in_step=True)
+    try:
+        assert nodes._orphan.is_running() and nodes._orphan.ppid() != os.getpid()
+    finally:
+        nodes.close()
+    for listener in set(threading.enumerate()) - threads:
+        listener.join(60)
+    assert nodes._has_ended.is_set()
