@@ -30,8 +30,10 @@ CARDS_IN_FLIGHT = (6, 8, 10, 12, 0)
 """The same for known cards, which recompute only the blocks for which they have no room."""
 PLACEMENTS = 3
 """The number of placements for which batches, codecs and averages are compared."""
-FINALISTS = 4
-"""This many combinations of a model and a division of the cards are searched in full, after a rough estimate of all."""
+FINALISTS = 2
+"""For each division of the lab's cards, this many models are searched in full, after a rough estimate of all."""
+_MOST_TUNING = 1.1
+"""The full search is assumed to gain at most this factor on the rough estimate."""
 EXACT_BITS: Final = 32
 ROUNDED_BITS: Final = 8
 """Rounding to 8 bits has cost no measurable loss, between stages or in averages. So the lab may use it, too."""
@@ -90,26 +92,24 @@ def best_alone(
     between = models[1:-1]
     outer = [model for model in models if model not in between]
     by_choice = [trainings_of(machines, outer) for machines in choices]
-    trainings = [training for own in by_choice for training in own]
     if between:
-        least = [min(training.rough_seconds() for training in own) for own in by_choice]
-        for machines, seconds in zip(choices, least, strict=True):
-            if seconds <= _MOST_JUMP * min(least):
-                trainings += trainings_of(machines, between)
-    if len(trainings) > FINALISTS:
-        trainings = sorted(trainings, key=_Training.rough_seconds)[:FINALISTS]
+        by_choice = [own + trainings_of(own[0].machines, between) for own in _promising(by_choice, _MOST_JUMP)]
+    finalists = (sorted(own, key=_Training.rough_seconds)[:FINALISTS] for own in _promising(by_choice, _MOST_TUNING))
+    winners = [min(own, key=lambda training: training.best.seconds) for own in finalists]
     best = None
-    simulated = []
-    for training in sorted(trainings, key=lambda training: training.best.seconds):
+    for training in sorted(winners, key=lambda training: training.best.seconds):
         seconds, config = training.best
         if seconds == math.inf or (best is not None and seconds > (1 + ESTIMATE_ERROR) * best.days * DAY_S):
             break
-        if training.machines in simulated:  # the estimate errs alike for the same machines
-            continue
-        simulated.append(training.machines)
         if (alone := _simulated(plan, config, training.machines)) and (best is None or alone.days < best.days):
             best = alone
     return best
+
+
+def _promising(groups: Sequence[list[_Training]], factor: float) -> list[list[_Training]]:
+    """Return the groups whose best rough estimate is within a factor of the best of all."""
+    least = [min(map(_Training.rough_seconds, group), default=math.inf) for group in groups]
+    return [group for group, seconds in zip(groups, least, strict=True) if group and seconds <= factor * min(least)]
 
 
 def _simulated(plan: RunPlan, config: RunConfig, machines: Sequence[PlannedParticipant]) -> LabAlone | None:

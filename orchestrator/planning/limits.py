@@ -83,6 +83,11 @@ class Bound:
     computing_share: float
     """The part of a step for which the busiest GPUs compute. More of the resource gains no more than the rest."""
 
+    @property
+    def is_near_compute(self) -> bool:
+        """Whether the GPUs are within a tenth of being the bound, so that the resource is not worth blaming."""
+        return self.computing_share >= 0.9 * self.share
+
 
 def bound_of(planned: PlannedLayout, participants: Sequence[PlannedParticipant]) -> Bound:
     """Return what really bounds a layout. A connection that is busy may carry far less than its bandwidth."""

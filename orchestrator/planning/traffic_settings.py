@@ -13,8 +13,7 @@ from orchestrator.planning.layouts.open_forecasts import has_flowing_rounds
 from orchestrator.planning.layouts.search import best_estimates, least_costs
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.worth.prices import PRICED_INTERVAL, extrapolated
-from orchestrator.planning.worth.reached_loss import priced
-from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_codecs, unpriced_settings
+from orchestrator.planning.worth.reached_loss import not_priced_sentence, priced, unpriced_codecs, unpriced_settings
 from sharding.codecs.formats import FULL_WIDTH_RATIO, codec_method
 from sharding.plan.optimizer_traits import outer_traits, traits
 

@@ -41,11 +41,16 @@ from orchestrator.planning.machines.box import Degrees, local_with
 from orchestrator.planning.machines.participant import Lab, PlannedParticipant
 from orchestrator.planning.steps import churn
 from orchestrator.planning.steps.connections import HomeConnection
-from orchestrator.planning.steps.open_average import MOST_WITHOUT_GRID, average_traffic
+from orchestrator.planning.steps.open_average import (
+    MOST_WITHOUT_GRID,
+    OpenStage,
+    StageTraffic,
+    average_traffic,
+    round_traffic,
+)
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.steps.planned_step import UNLIMITED, StepForecast, agreement_s, crowding, leader_bytes
 from orchestrator.planning.steps.queueing import microbatch_interval_s
-from orchestrator.planning.steps.site_average import OpenStage, StageTraffic, round_traffic
 from orchestrator.planning.worth.reached_loss import token_factor
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.local_config import LocalConfig

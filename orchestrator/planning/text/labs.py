@@ -16,7 +16,7 @@ from orchestrator.planning.presences import JOB_HOURS
 from orchestrator.planning.queue_gain import Switching, can_switch, lack_for_cuts
 from orchestrator.planning.run_plan import TOLERANCE, RunPlan
 from orchestrator.planning.text.open_run import days_text
-from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_settings
+from orchestrator.planning.worth.reached_loss import not_priced_sentence, unpriced_settings
 from orchestrator.telemetry.format.text import count, duration, share, size
 
 WORTH_TELLING = 1.02
@@ -24,8 +24,6 @@ WORTH_TELLING = 1.02
 _WORTH_A_CLUB = 1.5
 """Below this gain, the plan says that the cards of several labs are poorly used."""
 _MOSTLY = 0.6
-_NEARLY_BUSY = 0.9
-"""If the busiest GPUs compute for this share of a step, no other resource is worth blaming."""
 _UNEQUAL = 1.9
 _BOUNDS = {
     Resource.GPUS: ("The GPUs of {machine} compute", "More bandwidth would not help."),
@@ -129,7 +127,7 @@ def _bound(plan: RunPlan, bound: Bound) -> str:
     if bound.resource in (Resource.GPUS, Resource.BUS):
         return f"{text}. {advice}"
     text += f", and the busiest GPUs compute for {share(bound.computing_share)}."
-    if bound.computing_share >= _NEARLY_BUSY:
+    if bound.is_near_compute:
         return f"{text} So the GPUs are nearly the bound, too."
     if bound.resource.carries_traffic and not (plan.costs.is_counted and not plan.costs.model.is_pretrained):
         advice += " A larger model has more work for each byte."  # `DeeperModel` has no figures for it
@@ -188,7 +186,7 @@ def _too_slow(outlook: LabsOutlook) -> Resource | None:
     bounds = [(cut.bound, cut.time_share) for cut in cuts] or [(outlook.bound, 1.0)]
     waiting: defaultdict[Resource, float] = defaultdict(float)
     for bound, time_share in bounds:
-        if bound and bound.resource.carries_traffic and bound.computing_share < _NEARLY_BUSY:
+        if bound and bound.resource.carries_traffic and not bound.is_near_compute:
             waiting[bound.resource] += time_share
     if 2 * sum(waiting.values()) <= sum(time_share for _, time_share in bounds):
         return None

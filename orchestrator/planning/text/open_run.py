@@ -10,8 +10,7 @@ from orchestrator.planning.lab_alone import LabAlone
 from orchestrator.planning.lab_needs import GIB, ContributorNeeds, LabNeeds
 from orchestrator.planning.outlook import UPLINKS_MBPS, Gain, LabOutlook
 from orchestrator.planning.run_plan import RunPlan
-from orchestrator.planning.worth.reached_loss import priced
-from orchestrator.planning.worth.unpriced import not_priced_sentence, unpriced_settings
+from orchestrator.planning.worth.reached_loss import not_priced_sentence, priced, unpriced_settings
 from orchestrator.telemetry.format.text import count, duration, share, size
 
 WORTH_NAMING = 1.05

@@ -14,8 +14,7 @@ from orchestrator.planning.outlook import lab_outlook
 from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.text.sentences import best_settings, export_note, notes, reason
-from orchestrator.planning.worth.reached_loss import priced
-from orchestrator.planning.worth.unpriced import unpriced_codecs, unpriced_settings
+from orchestrator.planning.worth.reached_loss import priced, unpriced_codecs, unpriced_settings
 from sharding.codecs.formats import codec_method
 
 

@@ -21,7 +21,7 @@ from orchestrator.planning.trial.progress import TrialProgress
 from orchestrator.planning.trial.results import Trained, read_results
 from orchestrator.planning.trial.scale import scale_of, size_of
 from orchestrator.planning.trial.tuning import MOST_RATES, tune, with_optimizer_settings
-from orchestrator.planning.worth.unpriced import unpriced_settings
+from orchestrator.planning.worth.reached_loss import unpriced_settings
 from tessera.own_parts import with_parts
 from tests.orchestrator.planning.trial.configs import CONFIG
 
