@@ -26,7 +26,7 @@ from orchestrator.planning.machines.participant import (
     states_time_shares,
     time_shares,
 )
-from orchestrator.planning.presences import drawn_presences
+from orchestrator.planning.presences import DRAWN_JOBS, drawn_presences
 from orchestrator.planning.progress import Notify, silent
 from orchestrator.planning.queue_gain import Switching, has_cuts, switching
 from orchestrator.planning.run_plan import RunPlan
@@ -256,6 +256,7 @@ def _speed_with_queues(
     groups: Sequence[Sequence[int]],
     shares: Sequence[float],
     mesh: MeshSettings,
+    drawn_jobs: int = DRAWN_JOBS,
 ) -> float:
     """Return the mean share of a layout's speed, if each site has a queue of its own.
 
@@ -273,7 +274,9 @@ def _speed_with_queues(
         return float((flops[rows].sum(0) / flops.sum(0)).min())
 
     site_shares = {number: shares[site[0]] for number, site in enumerate(sites)}
-    presences = drawn_presences(site_shares, mesh, lambda present: present if pace(present) else frozenset())
+    presences = drawn_presences(
+        site_shares, mesh, lambda present: present if pace(present) else frozenset(), drawn_jobs=drawn_jobs
+    )
     return sum(chance * pace(present) for present, chance in presences.shares.items())
 
 
@@ -297,6 +300,8 @@ def _whole_replicas(plan: RunPlan, stages_speed: float, overlap: float) -> Whole
     speed = plan.best.cost_s() / stages_speed / best.cost_s()
     shares = time_shares(plan.participants)
     own_shares = [share for share, machine in zip(shares, free, strict=True) if holds[machine.hardware]]
+    # This figure is only for a comparison, so a shorter draw is enough.
+    own_overlap = _speed_with_queues(machines, best.layout.groups, own_shares, plan.config.mesh, DRAWN_JOBS // 4)
     return WholeReplicas(
         machines=len(machines),
         interval=config.averaging.interval,
@@ -304,11 +309,7 @@ def _whole_replicas(plan: RunPlan, stages_speed: float, overlap: float) -> Whole
         tokens_per_s=best.tokens_per_s,
         token_factor=best.token_factor,
         speed=speed,
-        speed_with_queues=speed
-        * _speed_with_queues(machines, best.layout.groups, own_shares, plan.config.mesh)
-        / overlap
-        if overlap
-        else math.inf,
+        speed_with_queues=speed * own_overlap / overlap if overlap else math.inf,
         faster_below_mbps=_crossover_mbps(plan, machines, choices) if speed < 1 else None,
         settings=layout_settings(plan.config, with_layout(config, best)),
     )

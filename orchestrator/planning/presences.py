@@ -114,6 +114,7 @@ def drawn_presences[Lab: Hashable](
     mesh: MeshSettings,
     working: Callable[[frozenset[Lab]], frozenset[Lab]],
     notice_s: float = 0.0,
+    drawn_jobs: int = DRAWN_JOBS,
 ) -> Presences[Lab]:
     """Play the labs' jobs. Equal arguments give equal results.
 
@@ -122,6 +123,7 @@ def drawn_presences[Lab: Hashable](
         mesh: has the limits on idling.
         working: returns those of the present labs that train.
         notice_s: a job has gone once it is signalled, this long before its end.
+        drawn_jobs: how many are played. A quarter of them doubles the scatter.
     """
     working = cache(working)
     jobs = {lab: _Job(number, share, mesh, notice_s) for number, (lab, share) in enumerate(shares.items()) if share < 1}
@@ -131,7 +133,7 @@ def drawn_presences[Lab: Hashable](
     seconds: defaultdict[frozenset[Lab], float] = defaultdict(float)
     changes: Counter[tuple[frozenset[Lab], frozenset[Lab]]] = Counter()
     now = 0.0
-    for _ in range(2 * DRAWN_JOBS):
+    for _ in range(2 * drawn_jobs):
         lab = min(jobs, key=lambda lab: jobs[lab].due)
         seconds[present] += jobs[lab].due - now
         now = jobs[lab].due

@@ -86,6 +86,8 @@ class _Known:
     """What a card needs, by the sequences and the microbatches in flight; infinity if the box has no room."""
     too_large: defaultdict[Degrees, list[_Load]] = field(default_factory=lambda: defaultdict(list))
     """The loads for which it had none. Larger ones need no estimate."""
+    shorter: _Known | None = None
+    """The same for a block less, if that is known. What is too large there is too large here."""
     priced: dict[tuple[Degrees, int, int, float], BoxUse] = field(default_factory=dict)
     """By the sequences, the microbatches that it holds, and what a card needs."""
     best: dict[tuple[_Load, int], BoxUse] = field(default_factory=dict)
@@ -119,9 +121,12 @@ class BoxCosts:
         flying = min(in_flight or self._schedule.in_flight(stage.stages), max(1, self._sequences // sequences))
         held = 1 if stage.head else max(1, math.ceil(flying * (stage.stages - stage.index) / stage.stages))
         load = _Load(sequences, flying, held)
-        known = self._known[self._costs.kind(stage)[1:], machine.hardware, machine.is_lab]
+        _, blocks, *kind = self._costs.kind(stage)
+        others = (*kind, machine.hardware, machine.is_lab)
+        known = self._known[blocks, others]
         key = (load, self._sequences)
         if key not in known.best:
+            known.shorter = self._known.get((blocks - 1, others))
             known.best[key] = self._best(stage, machine, load, known)
         return known.best[key]
 
@@ -179,7 +184,8 @@ class BoxCosts:
             too_large = known.too_large[degrees]
             if any(least.is_at_least(other) for other in too_large):
                 return None
-            known.card_bytes[sized] = self._card_bytes(stage, machine, degrees, least)
+            is_hopeless = known.shorter and any(least.is_at_least(other) for other in known.shorter.too_large[degrees])
+            known.card_bytes[sized] = math.inf if is_hopeless else self._card_bytes(stage, machine, degrees, least)
             if known.card_bytes[sized] == math.inf:
                 too_large.append(least)
         on_card = known.card_bytes[sized]
