@@ -179,12 +179,12 @@ class TextModel:
         for end, x_TD in self._pieces(before, cached, cache):
             if tokens := ids[max(end + 1 - len(x_TD), score_from) : end + 1]:
                 tokens_T = torch.tensor(tokens, device=x_TD.device)
-                for part in zip(x_TD[-len(tokens) :].split(HEAD_ROWS), tokens_T.split(HEAD_ROWS), strict=True):
+                for part in _in_parts(x_TD[-len(tokens) :], tokens_T, HEAD_ROWS):
                     scores += self._scored(*part)
         return scores
 
     def _scored(self, x_TD: Tensor, tokens_T: Tensor) -> list[Score]:
-        parts = zip(self._head(x_TD).split(SOFTMAX_ROWS), tokens_T.split(SOFTMAX_ROWS), strict=True)
+        parts = _in_parts(self._head(x_TD), tokens_T, SOFTMAX_ROWS)
         return [read_score(row, 0) for row in torch.cat([score_table(*part, 0) for part in parts]).tolist()]
 
     def _pieces(self, ids: list[int], cached: int, cache: KVCache) -> Iterator[tuple[int, Tensor]]:
@@ -228,6 +228,10 @@ class TextModel:
         finally:
             for hook in hooks:
                 hook.remove()
+
+
+def _in_parts(values: Tensor, tokens_T: Tensor, rows: int) -> Iterator[tuple[Tensor, Tensor]]:
+    return zip(torch.split(values, rows), torch.split(tokens_T, rows), strict=True)
 
 
 def _replace_channels(kept: int, ids: Tensor, _block: nn.Module, _inputs: object, x_BTD: Tensor) -> Tensor:
