@@ -35,6 +35,7 @@ scripts/bench months [--seeds N] [--first K] [--jobs J] [--plant FAULT] [--json 
 scripts/bench years [--members N] [--versions N N] [--json PATH]
 scripts/bench weeks [--only versions documents leaks] [--versions N] [--facts FILE] [--control] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
+scripts/bench commands [--only PART|COMMAND ...] [--tree FOLDER] [--repeats N] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench ranks [--only counts|speed] [--tokens N] [--device cuda] [--repeats N] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]
@@ -58,6 +59,7 @@ from benchmarks.averaging import command as averaging
 from benchmarks.card import command as card
 from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
+from benchmarks.commands import command as commands
 from benchmarks.devices import between_ranks, gpu, local
 from benchmarks.drift import command as drift
 from benchmarks.experts import command as experts
@@ -123,6 +125,7 @@ BENCHMARKS = {
     "years": years,
     "weeks": weeks,
     "soak": soak,
+    "commands": commands,
 }
 """Modules with the functions `options` and `run`."""
 
@@ -132,12 +135,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     limit_timeouts()  # the peers of some benchmarks download models by themselves
     parser = argparse.ArgumentParser(prog="scripts/bench", description="Run a benchmark and print its figures.")
     names = parser.add_subparsers(dest="name", required=True)
-    commands = {name: names.add_parser(name) for name in BENCHMARKS}
-    for command in commands.values():
+    parsers = {name: names.add_parser(name) for name in BENCHMARKS}
+    for command in parsers.values():
         command.add_argument("--json", metavar="FILE", help="write the figures to this file")
         command.add_argument("--repeats", type=int, default=3, metavar="N", help="number of repetitions")
     for name, benchmark in BENCHMARKS.items():
-        benchmark.options(commands[name])
+        benchmark.options(parsers[name])
     options = parser.parse_args(arguments)
     os.environ["PYTHONPATH"] = worker_python_path()  # the processes of a benchmark find this package in any folder
     figures = BENCHMARKS[options.name].run(options)

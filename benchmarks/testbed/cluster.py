@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -44,6 +45,11 @@ SMALL_MODEL = [
 ]
 """A small model. With emulated speeds, nine participants leave most of two cores idle."""
 PHASES = (StepPhase.FORWARD, StepPhase.BACKWARD, StepPhase.AVERAGING, StepPhase.PREPARED, StepPhase.DECIDED)
+SLURM = {
+    "scontrol": 'echo "JobId=7 JobState=RUNNING Reason=None Restarts=0 PreemptTime=None"',
+    "srun": 'while [ "${1#-}" != "$1" ]; do shift; done; SLURM_NODEID=0 exec "$@"',
+}
+"""Slurm's programs in a job with one node. `tests/system/test_slurm.py` has the real ones, which need root."""
 
 
 @dataclass
@@ -123,6 +129,15 @@ def bench_cluster(object_store_mb: int = 256) -> Iterator[BenchCluster]:
             yield BenchCluster(cluster.address, cluster.pid, Path(folder))
     finally:
         cluster.close()
+
+
+def mock_slurm_job(programs: Path) -> dict[str, str]:
+    """Write `SLURM` into a new folder, and return the variables of a job that finds it."""
+    programs.mkdir()
+    for name, script in SLURM.items():
+        (programs / name).write_text(f"#!/bin/sh\n{script}\n")
+        (programs / name).chmod(0o755)
+    return {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}", "SLURM_JOB_ID": "7", "SLURMD_NODENAME": "node1"}
 
 
 def step_durations(report: dict[str, Any], skip: int = 2) -> list[float]:

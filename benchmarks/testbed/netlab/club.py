@@ -62,6 +62,16 @@ class Friend:
         """Let later commands use the sources in this folder."""
         self._environment["PYTHONPATH"] = str(tree)
 
+    @contextlib.contextmanager
+    def exporting(self, variables: Mapping[str, str]) -> Iterator[None]:
+        """Give the commands that start within the block these variables."""
+        before = self._environment
+        self._environment = before | dict(variables)
+        try:
+            yield
+        finally:
+            self._environment = before
+
     def spawn(
         self, arguments: Sequence[str], output: str, module: str = "orchestrator", typed: str = ""
     ) -> subprocess.Popen[bytes]:

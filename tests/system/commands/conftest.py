@@ -2,28 +2,16 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
+from benchmarks.testbed.cluster import mock_slurm_job
 from tests.system.commands.ended import Ended
-
-SLURM = {
-    "scontrol": 'echo "JobId=7 JobState=RUNNING Reason=None Restarts=0 PreemptTime=None"',
-    "srun": 'while [ "${1#-}" != "$1" ]; do shift; done; SLURM_NODEID=0 exec "$@"',
-}
-"""Slurm's programs in a job with one node. `test_slurm.py` has the real ones, which need root."""
 
 
 @pytest.fixture
 def in_job(tmp_path, monkeypatch):
-    (programs := tmp_path / "programs").mkdir()
-    for name, script in SLURM.items():
-        (programs / name).write_text(f"#!/bin/sh\n{script}\n")
-        (programs / name).chmod(0o755)
-    monkeypatch.setenv("PATH", str(programs), prepend=os.pathsep)
-    monkeypatch.setenv("SLURM_JOB_ID", "7")
-    monkeypatch.setenv("SLURMD_NODENAME", "node1")
+    for name, value in mock_slurm_job(tmp_path / "programs").items():
+        monkeypatch.setenv(name, value)
 
 
 @pytest.fixture

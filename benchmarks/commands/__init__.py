@@ -1,0 +1,1 @@
+"""The processor time of every command that ends by itself. benchmarks/studies/commands.md has the method."""
