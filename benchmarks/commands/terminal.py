@@ -7,7 +7,6 @@ import contextlib
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from importlib import import_module
 from operator import truediv
 from pathlib import Path
 from statistics import median
@@ -15,11 +14,10 @@ from statistics import median
 from huggingface_hub.constants import HF_HOME
 
 from benchmarks.commands.command import PARTS
+from benchmarks.testbed.family_clock import FamilyClock
 from benchmarks.testbed.loopback_club import loopback_club
 from benchmarks.testbed.netlab.club import HANGS_S, Club, say
 
-FamilyClock = import_module("tests.budget.recorder").FamilyClock
-"""It also counts Ray's orphaned processes. A plain import would subject the plugin around it to mypy."""
 SIZES = ("small", "large")
 OWN = "tessera"
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.testbed.family_clock import FamilyClock
 from tests.budget.costs import ALWAYS, ALWAYS_BUDGET, CHEAP_S, QUICK_BUDGET_S, SLICE_BUDGET, Costs
 from tests.budget.inventory import all_names, names_in
-from tests.budget.recorder import FamilyClock
 from tests.budget.selection import COUNTER, choose
 
 ROOT = Path(__file__).parents[2]
