@@ -125,6 +125,13 @@ class Handover(Interruption):
     def _may_commit(self) -> bool:
         return self._last_slot != self._context.decision.slot and super()._may_commit()
 
+    def _lacks_state(self) -> bool:
+        """Whether a kill has cost this member the newest commit. The others would wait for its part in vain."""
+        context = self._context
+        held = context.held
+        is_empty = held.built and held.commit < 0 and not (held.restoring or held.loading)
+        return is_empty and context.step not in context.rollback_candidates
+
     def _stays(self) -> bool:
         """Tell the others, and stay until the checkpoint exists, has failed, or lacks a stage."""
         context = self._context
@@ -136,7 +143,7 @@ class Handover(Interruption):
         if now >= self._told_at + setup.heartbeat_s:
             self._told_at = now
             context.send_members(HandingOver(context.decision.slot))
-        if context.step <= setup.first_commit or self._saver.settled:
+        if context.step <= setup.first_commit or self._saver.settled or self._lacks_state():
             self._saved_at = min(self._saved_at, now)
             return now < self._saved_at + setup.heartbeat_s  # its last messages have yet to arrive
         served = {member.stage for member in context.view.members if member.peer_id in context.peers.reachable}

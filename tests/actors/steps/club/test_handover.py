@@ -66,3 +66,15 @@ def test_it_does_not_wait_for_that_step_for_ever():
     member = ReadyMember()
     member.wait(PASSES_S + 1)
     assert member.has_gone
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_member_that_a_kill_has_left_without_the_commit_does_not_wait_for_a_checkpoint(has_snapshot):
+    member = ReadyMember()
+    context = member.context
+    context.plan.reported = None
+    context.held.built = True
+    context.held.commit = -1
+    context.saved.snapshots = frozenset([(0, context.step)] * has_snapshot)
+    member.wait(3 * parts.BEAT)
+    assert member.has_gone != has_snapshot
