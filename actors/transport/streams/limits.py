@@ -1,7 +1,7 @@
 """The limits on a link's parallel TCP streams, and the processor time that sending costs.
 
 The transport enforces the limits, and the planner predicts a link's bandwidth from them. Processor times are those of
-one end, on a 2 GHz Xeon; `scripts/bench links` measures them.
+one end, scaled to a 2 GHz Xeon; `scripts/bench links` measures them, and benchmarks/studies/slow_links.md has how.
 """
 
 from __future__ import annotations
