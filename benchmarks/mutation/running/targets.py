@@ -36,7 +36,7 @@ AREAS = (
     Area("codecs", ("sharding/codecs/*.py",)),
     Area("planning", ("orchestrator/planning/*.py",),
          _in("orchestrator/planning", "commands/*", "text/*", "machines/this_machine")),
-    Area("data", ("orchestrator/data/*.py",), _in("orchestrator/data/corpus", "hub", "standard_library")),
+    Area("data", ("orchestrator/data/*.py",)),
 )  # fmt: skip
 """Patterns as in `fnmatch`, where a star also matches `/`. The first area that matches counts."""
 
