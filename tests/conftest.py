@@ -11,6 +11,7 @@ import pytest
 from hypothesis import settings
 
 from actors.transport.connections import proxy
+from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.ending.own_process import NO_AUTO_CONNECT
 from orchestrator.run.local.ray_privacy import use_loopback, use_token
 from tests.budget.recorder import Recorder
@@ -65,6 +66,12 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
         report.outcome = "failed"
         report.longrepr = f"This test is skipped for a missing tool: {reason}"
     return report
+
+
+@pytest.fixture(autouse=True)
+def _nobody_has_interrupted() -> None:
+    """A signal sets this for the rest of a process, so one test's Ctrl+C would reach all later ones."""
+    INTERRUPTED.clear()
 
 
 @pytest.fixture(scope="module", autouse=True)
