@@ -12,7 +12,7 @@ from hypothesis import settings
 
 from actors.transport.connections import proxy
 from orchestrator.run.ending.interrupts import INTERRUPTED
-from orchestrator.run.ending.own_process import NO_AUTO_CONNECT
+from orchestrator.run.ending.own_process import NO_AUTO_CONNECT, WARNED
 from orchestrator.run.local.ray_privacy import use_loopback, use_token
 from tests.budget.recorder import Recorder
 from tests.budget.selection import Selection
@@ -70,8 +70,9 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 @pytest.fixture(autouse=True)
 def _nobody_has_interrupted() -> None:
-    """A signal sets this for the rest of a process, so one test's Ctrl+C would reach all later ones."""
+    """A signal sets these for the rest of a process, so one test's Ctrl+C would reach all later ones."""
     INTERRUPTED.clear()
+    WARNED.clear()
 
 
 @pytest.fixture(scope="module", autouse=True)
