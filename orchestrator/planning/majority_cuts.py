@@ -306,5 +306,6 @@ class _Planner:
     def _processor_degrees(self, box: LabBox) -> Degrees | None:
         """Return the simplest degrees that use most of a box's ranks."""
         train = self._config.train
-        choices = box.ranks.choices(self._config.model, train.microbatch_size, train.rows_together)
+        model = self._seats.forecasts.costs.model  # that of a plan's config may lack its vocabulary
+        choices = box.ranks.choices(model, train.microbatch_size, train.rows_together)
         return max(choices, key=lambda degrees: degrees.cards, default=None)

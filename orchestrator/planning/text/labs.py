@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 
@@ -248,9 +249,12 @@ def _whole_replicas(whole: WholeReplicas | None) -> str:
         return "Fewer than two of these machines can hold the whole model, so they cannot average as in DiLoCo."
     averages = "after every step" if whole.interval == 1 else f"every {whole.interval} steps as in DiLoCo"
     verdict = "Faster" if whole.speed > 1 else "Slower"
+    queued = ""
+    if math.isfinite(whole.speed_with_queues):  # else the stages never train
+        queued = f", and {whole.speed_with_queues:.2f} with independent queues"
     text = (
-        f"{verdict}: {whole.speed:.2f} times as fast as the stages, and {whole.speed_with_queues:.2f} with independent "
-        f"queues. Each of {whole.machines} machines would hold the whole model, and they would average {averages}, in "
+        f"{verdict}: {whole.speed:.2f} times as fast as the stages{queued}. "
+        f"Each of {whole.machines} machines would hold the whole model, and they would average {averages}, in "
         f"{whole.bits} bits. That trains {count(whole.tokens_per_s)} tokens/s"
     )
     text += f", and needs {whole.token_factor:.2f} times the tokens." if whole.token_factor > 1 else "."
