@@ -75,6 +75,21 @@ def is_possible(cut: SignedCut, charter: Charter) -> bool:
     return are_members and len(labs_of(cut)) >= max(charter.threshold, charter.quorum)
 
 
+def can_serve(cut: SignedCut) -> bool:
+    """Whether each lab of a cut has one stage. Only a training starts the further stages of a lab."""
+    return len(labs_of(cut)) == len(cut.founders)
+
+
+def why_unserved(plan: LabsPlan | None, host: str) -> str:
+    """Return why a club with cuts can never serve its model; an empty text if it can, or has only one cut."""
+    if plan is None or not plan.cuts or any(host in labs_of(cut) and can_serve(cut) for cut in plan.cuts):
+        return ""
+    return (
+        f"This club cannot serve its model, since no cut with {host} has only one stage for each lab. "
+        "`tessera export` writes a model that `tessera serve` takes."
+    )
+
+
 def can_load(cut: SignedCut, club: ClubFolder, manifest: Manifest, charters: Sequence[Charter]) -> bool:
     """Whether a cut's labs are sure to have all files of a checkpoint, and enough of its keys. Raises CheckpointError.
 

@@ -29,7 +29,7 @@ from orchestrator.club.life.goals import Goal
 from orchestrator.club.log import changes as log
 from orchestrator.club.log.changes import Intention
 from orchestrator.club.log.state import ClubState
-from orchestrator.club.switching.cuts import is_possible, labs_of, with_layout
+from orchestrator.club.switching.cuts import can_serve, is_possible, labs_of, why_unserved, with_layout
 from orchestrator.club.trustees.choice import hosted_trustees
 from orchestrator.club.versions.fallback import serving_after, signed_lists
 from orchestrator.club.versions.room import lack_of_room
@@ -173,9 +173,10 @@ class Gathering:
 
     def _start_with_a_cut(self, labs: LabsPlan, present: Present, charters: tuple[Charter, ...]) -> Notice | Shortfall:
         """Begin with the first approved cut that has the host, and whose labs have all come."""
+        if not self.config.site.trains and (reason := why_unserved(labs, self.training.name)):
+            return Shortfall(0.0, reason)
         own = (cut for cut in labs.cuts if self.training.name in labs_of(cut) and is_possible(cut, charters[-1]))
-        # Only a training starts the further stages of a lab.
-        cuts = [cut for cut in own if self.config.site.trains or len(labs_of(cut)) == len(cut.founders)]
+        cuts = [cut for cut in own if self.config.site.trains or can_serve(cut)]
         come = {one.offer.name: one for peer, one in present.items() if charters[-1].seat(peer) is not None}
         cut = next((cut for cut in cuts if labs_of(cut) <= come.keys()), None)
         if cut is None:
