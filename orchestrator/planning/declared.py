@@ -52,6 +52,7 @@ def declared_offers(
                 machine.flops,
                 site.up_mbps,
                 machine.on_gpu,
+                cores=entry.cores or 0,
                 machine=replace(machine, box=ranks) if machine.box else machine,
                 ranks=ranks,
             )

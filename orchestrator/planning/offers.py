@@ -103,7 +103,7 @@ class Offer:
     bus_gbps: Annotated[float, Interval(ge=0, le=1e5)] = 0.0
     """The bus bandwidth between them; 0 if it is not known."""
     cores: Annotated[int, Interval(ge=0, le=1_000_000)] = 0
-    """The CPU cores that Slurm has given its job on this node; 0 outside a job."""
+    """The CPU cores that Slurm has given its job on this node, or that its lab has declared; else 0."""
 
 
 @dataclass(frozen=True, kw_only=True)

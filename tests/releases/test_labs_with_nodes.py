@@ -6,6 +6,7 @@ import subprocess
 
 from actors.transport.security.identity import Identity
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.changes import CutAnew, Intention
 from orchestrator.club.switching.cuts import approved_plan, own_seats, with_own_seats
 from orchestrator.club.switching.job_nodes import Node
@@ -29,6 +30,13 @@ def test_a_lab_starts_its_two_stored_keys_on_two_nodes(tmp_path, monkeypatch):
         assert Identity.load_or_create(club.folder / seat.name).peer_id == seat.peer_id
     mesh = with_own_seats(RunConfig(), club.notice, "B", [Node("x"), Node("y")]).mesh
     assert (mesh.participants, mesh.nodes) == (["B", "B-2"], ["x", "y"])
+
+
+def test_a_stored_founding_keeps_the_cores_that_a_lab_has_declared(tmp_path):
+    archive = FOLDER / "labs_with_nodes" / "cores.tar.xz"
+    subprocess.run(["tar", "--no-same-owner", "-xJf", archive, "-C", tmp_path], check=True)
+    notice = Notice.parse((tmp_path / "notice.json").read_bytes(), (tmp_path / "ca.pem").read_bytes())
+    assert {seat.cores for seats in notice.labs.nodes_of("west") for seat in seats} == {64}
 
 
 def test_the_cuts_of_release_ef80db7c_keep_their_digest_and_their_one_node(tmp_path, monkeypatch):

@@ -12,7 +12,7 @@ from actors.interface.config import MeshConfig
 from actors.participant.storage.state_dir import DECLARED_BOX, NOTICE, joined_folders
 from actors.shards.memory_fit import FreeMemory, free_memory
 from orchestrator.club.folder.club_folder import ClubFolder
-from orchestrator.club.folder.further_boxes import has_one_command, labs_folder
+from orchestrator.club.folder.further_boxes import AWAITS_CUTS, has_one_command, labs_folder
 from orchestrator.club.folder.settings import as_noticed
 from orchestrator.club.formats.labs import AUTOMATIC, LEAST_MEMORY, LabsPlan, SeatPlan, own_plans
 from orchestrator.club.formats.notice import Notice
@@ -59,7 +59,7 @@ def seat_plan(offer: DeclaredOffer, degrees: Degrees) -> SeatPlan:
     """Return the plan of a stage on a declared box."""
     is_known = offer.on_gpu and math.isfinite(offer.machine.memory)
     card_bytes = int(offer.machine.memory / offer.ranks.cards) if is_known else 0
-    return SeatPlan(offer.ranks.cards, degrees, offer.on_gpu, card_bytes)
+    return SeatPlan(offer.ranks.cards, degrees, offer.on_gpu, card_bytes, cores=offer.cores)
 
 
 def _best_degrees(config: RunConfig, box: Box, planned: Degrees) -> Degrees | None:
@@ -142,6 +142,8 @@ def with_seat_devices(
     plan = (head.state.labs if head is not None else None) or club.notice.labs
     all_seats = (plan.seats, *(cut.seats for cut in plan.cuts))
     seats = [seats[folder.name] for seats in all_seats if folder.name in seats]
+    if not seats and (folder / AWAITS_CUTS).exists():  # its seats come while its job runs
+        seats = [SeatPlan(1, Degrees())]
     if not seats or not own.local.wants_cards:
         return own
     seat = max(seats, key=lambda seat: seat.degrees.cards)

@@ -32,6 +32,8 @@ class SeatPlan:
     """The memory of each card; 0 if it is not known."""
     node: Annotated[int, Field(exclude_if=lambda node: not node)] = field(default=0, metadata=ADDED)
     """In a `SignedCut`, the number of its node among the lab's. Stored signatures cover seats without this field."""
+    cores: Annotated[int, Field(exclude_if=lambda cores: not cores)] = field(default=0, metadata=ADDED)
+    """The CPU cores that its lab has declared for the node; 0 if it has not."""
 
     def fits(self, gpus: Sequence[int]) -> bool:
         """Whether it can run on a node whose GPUs have this much free memory."""
@@ -76,6 +78,13 @@ class LabsPlan:
     from here on."""
     switch_s: float = 0.0
     """The predicted time without training when the cut changes."""
+
+    def nodes_of(self, lab: str) -> list[list[SeatPlan]]:
+        """Return for each cut a seat of each node on which a lab has a stage."""
+        if not self.cuts:
+            return [list(own_plans(self.seats, lab).values())]
+        by_node = ({seat.node: seat for seat in own_plans(cut.seats, lab).values()} for cut in self.cuts)
+        return [list(seats.values()) for seats in by_node]
 
 
 def own_plans(seats: Mapping[str, SeatPlan], lab: str) -> dict[str, SeatPlan]:

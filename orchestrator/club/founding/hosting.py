@@ -250,7 +250,7 @@ def found_club(
     elif standing.charters:
         say("This founding replaces the earlier one, so each lab has to approve again.")
     say(f"Send {path} to the other labs, which run `tessera join --approve {path.name}`. Submit your job on any day:")
-    for line in job_lines(notice, boxes, "host"):
+    for line in job_lines(notice, training.name, "host"):
         say(line)
     return path
 

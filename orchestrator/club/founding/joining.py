@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable, Iterator, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,6 @@ from orchestrator.club.folder.start import printable
 from orchestrator.club.folder.stored_state import keep_notice, standing_of
 from orchestrator.club.formats.approval import approval_code, approval_lines, unapproved_keys
 from orchestrator.club.formats.approval_files import approved_terms, mark_approved
-from orchestrator.club.formats.labs import own_plans
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.formats.tickets import is_of_club
 from orchestrator.club.founding.corpus import check_copy, check_present, names_corpus
@@ -97,6 +97,7 @@ def declare_lab(
             f"{host}, who repeats `tessera host --sites` with it{', and with --cut-anew' * has_trained}."
         )
     spare = tickets[1:] if (len(lab.boxes), len(tickets)) == (1, 2) else []  # see `Declaration.second`
+    invited = len(tickets) - len(spare)
     tickets = tickets[: len(lab.boxes)]
     config = system.ticket_config(first, prepare(first), settings)
     if names_corpus(settings):
@@ -118,6 +119,8 @@ def declare_lab(
         return path
     boxes = "its machine" if len(tickets) == 1 else f"its {len(tickets)} machines"
     say(f"{name} has made its keys, which stay in this home folder. Its declaration describes {boxes}.")
+    if invited > len(tickets):
+        say(f"The participants file of {host} lists {invited}. If that is right, repeat this command with that file.")
     say(f"Send {path} to {host}. It has no secret. When you get {first.run_id}.founding in return, run:")
     say(f"tessera join --approve {first.run_id}.founding")
     return path
@@ -175,7 +178,7 @@ def approve_founding(
         say("Your job follows by itself.")
         return True
     say("Unless your job is in the queue, submit it on any day. The training begins when the jobs of all labs run:")
-    for line in job_lines(notice, [folder.name for folder in folders], "join"):
+    for line in job_lines(notice, lab_of(folders[0].name), "join"):
         say(line)
     return True
 
@@ -196,7 +199,7 @@ def _approve_invitation(
     ):
         return False
     say("Submit your job on any day. It takes part once the trustees have agreed:")
-    for line in job_lines(invitation.with_new_cuts, [invitation.folder.name], "join"):
+    for line in job_lines(invitation.with_new_cuts, invitation.folder.name, "join"):
         say(line)
     return True
 
@@ -348,22 +351,26 @@ def plan_lines(notice: Notice) -> Iterator[str]:
     yield from notice.labs.gain
 
 
-def job_lines(notice: Notice, boxes: Sequence[str], action: str) -> Iterator[str]:
-    """Yield the commands that submit one job for these boxes of a lab. With cuts, that has all which any cut needs."""
+def job_lines(notice: Notice, lab: str, action: str) -> Iterator[str]:
+    """Yield the commands that submit a lab's job. With cuts, that has all which any cut needs."""
     assert notice.labs is not None
-    if notice.labs.cuts:
-        seats = [seat for cut in notice.labs.cuts for seat in own_plans(cut.seats, lab_of(boxes[0])).values()]
-        nodes = 1 + max(seat.node for seat in seats)
-    else:
-        seats = [notice.labs.seats[name] for name in boxes]
-        nodes = len(seats)
+    cuts = notice.labs.nodes_of(lab)
+    gpus_by_cut = [sorted((seat.cards if seat.on_gpu else 0 for seat in seats), reverse=True) for seats in cuts]
+    gpus = [max(counts) for counts in zip_longest(*gpus_by_cut, fillvalue=0)]  # of each node, the largest first
     words = ["sbatch"]
-    if nodes > 1:
-        words.append(f"--nodes={nodes}")
-    if cards := max(seat.cards if seat.on_gpu else 0 for seat in seats):
-        words.append(f"--gpus-per-node={cards}")
-    if cards > 1:  # the script's own requests suit one card
-        words += [f"--cpus-per-task={CORES_A_CARD * cards}", "--mem=0"]
+    if len(gpus) > 1:
+        words.append(f"--nodes={len(gpus)}")
+    if gpus[0] > gpus[-1] > 0:  # the smaller node could not give what the larger one needs
+        words.append(f"--gpus={sum(gpus)}")
+    elif gpus[0]:
+        words.append(f"--gpus-per-node={gpus[0]}")
+    # Slurm asks the same number of each node. Where the line is silent, the script's own requests suit one GPU.
+    if declared := [seat.cores for seats in cuts for seat in seats if seat.cores]:
+        words.append(f"--cpus-per-task={min(declared)}")
+    elif gpus[0] > 1:
+        words.append(f"--cpus-per-task={CORES_A_CARD * gpus[0]}")
+    if gpus[0] > 1:
+        words.append("--mem=0")
     if (notice_s := job_notice_s(notice)) > SHIPPED_NOTICE_S:
         words.append(f"--signal=B:USR1@{notice_s}")  # the others go on from the checkpoint that this time allows
     if not Path(SCRIPT).exists():

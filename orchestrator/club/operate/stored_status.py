@@ -145,7 +145,7 @@ def _resting_lines(club: ClubFolder) -> Iterator[str]:
     if needed := [str(box.stage) for box in boxes if box.stage not in replicas]:
         yield f"The run needs {lab} for stage {', '.join(needed)}."
     action = "host" if (club.folder.parent / notice.host / HOST_RECORD).exists() else "join"
-    *_, submit = job_lines(notice, [box.name for box in boxes], action)
+    *_, submit = job_lines(notice, lab, action)
     yield f"Unless its job is in the queue, submit it with `{submit}`."
 
 

@@ -1,4 +1,4 @@
-"""The nodes of a lab's job: their check, the stage that each gets, and the loss of one."""
+"""The nodes of a lab's job: how many it asks for, their check, the stage that each gets, and the loss of one."""
 
 from __future__ import annotations
 
@@ -10,14 +10,18 @@ import pytest
 
 from actors.shards.memory_fit import FreeMemory
 from orchestrator.club import driver_features
+from orchestrator.club.folder.further_boxes import AWAITS_CUTS
+from orchestrator.club.folder.lab_seats import with_seat_devices
 from orchestrator.club.formats.labs import SeatPlan
 from orchestrator.club.switching import job_nodes
 from orchestrator.club.switching.job_nodes import Node, checked_nodes, placement
-from orchestrator.config.run_config import ConfigError
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.run.doctor.device_proof import DeviceError
 from sharding.devices import NO_DIRECT_TRANSFERS
 from sharding.local_config import LocalConfig
+from tests.orchestrator.club.labs import CPU, FOUNDING, write_plans
+from tests.orchestrator.club.test_cuts import CUTS, FOUR
 
 GIB = 2**30
 LOCAL = LocalConfig()
@@ -119,3 +123,38 @@ def test_a_job_requeues_once_when_a_node_with_a_stage_has_died(monkeypatch):
     watch.status(None)
     watch.status(None)
     assert "has lost y" in said[0] and said[1:] == ["requeue"]
+
+
+@pytest.mark.slow
+def test_the_printed_job_has_the_declared_cores_and_what_unequal_nodes_can_give(labs):
+    machines = {
+        "A": ("{gpu: rtx-4090, gpus: 1, cores: 12}",),
+        "B": ("{gpu: rtx-4090, gpus: 4, cores: 64}", "{gpu: rtx-4090, gpus: 2, cores: 48}"),
+        "C": ("{gpu: rtx-4090, gpus: 4, count: 2}",),
+    }
+    assert "sbatch --gpus-per-node=1 --cpus-per-task=12 my-runs" in labs.found(machines, stages=5)
+    assert "sbatch --nodes=2 --gpus=6 --cpus-per-task=48 --mem=0 " in labs.run("B", "join", "--approve", FOUNDING)
+    assert "--nodes=2 --gpus-per-node=4 --cpus-per-task=16 --mem=0 " in labs.run("C", "join", "--approve", FOUNDING)
+
+
+@pytest.mark.slow
+def test_the_plan_of_the_guides_trial_finds_the_cuts_that_its_founding_makes(labs):
+    write_plans(labs.mail, FOUR)
+    plan = labs.run("A", "plan", "--config", "run.yaml", "--participants", "sites.yml", *CUTS, 'data.source=""')
+    assert "cannot train" not in plan and "Over all cuts" in plan
+
+
+def test_a_lab_that_declares_fewer_nodes_than_the_host_has_listed_is_told(labs):
+    labs.invite({"A": (CPU,), "B": (CPU,) * 3})
+    assert "lists 3" not in labs.declare("B")
+    sites = labs.mail / "sites.yml"
+    sites.write_text(sites.read_text().replace(f"{CPU}, ", "", 1))
+    assert "The participants file of A lists 3." in labs.declare("B")
+
+
+def test_a_new_lab_tries_all_its_gpus_before_it_knows_its_seats(labs):
+    labs.found({"A": (CPU,), "B": (CPU,)})
+    folder = labs.box("B").rename(labs.box("B").with_name("hill"))
+    (folder / "B").rename(folder / "hill")
+    (folder / AWAITS_CUTS).touch()
+    assert with_seat_devices(RunConfig(), folder, (), lambda: FreeMemory(GIB, (GIB,) * 4)).local.world_size == 4
