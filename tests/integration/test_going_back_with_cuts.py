@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from actors.club.agreed_file import requested_commits
+from orchestrator.club.log.switch_rules import _check_checkpoint
 from tests.integration.switching.story import SLOW, Strike
 from tests.integration.test_steering_with_cuts import (
     FOR_GOOD_S,
     Steered,
     begun,
+    finish,
     newest_run,
     offered_steps,
     typed,
@@ -87,3 +91,34 @@ def test_the_chosen_checkpoint_stays_wanted_while_too_few_labs_run_to_put_the_co
         east = world.machines["east"]
         assert east.state is not None and not east.state.settings
         assert requested_commits(east.folder) == {2}
+
+
+def test_a_further_training_goes_back_to_the_checkpoint_of_its_parent_after_a_switch() -> None:
+    with begun(Steered(37, steps=6, settings=("train.patience=50",))) as player:
+        finish(player)
+        player.world.has_reference = False
+        for job in player.jobs.values():
+            job.submit_again(0.0, continues=True, settings=["train.steps=30"])
+        player.play_until(lambda: player.step >= 8)
+        first, before = next(reversed(player.world.runs.values()))
+        player.strike(Strike("north", 0, away_s=FOR_GOOD_S))
+        player.play_until(lambda: len(player.trained) == 3)
+        assert offered_steps(player, "east") == [6, newest_run(player).checkpoint.first_commit]
+        left = player.world.machines["east"].notice
+        for lab in ("east", "south", "west"):
+            typed(player, lab, "checkpoint.resume_commit=6")
+        player.play_until(lambda: len(player.trained) == 4)
+        again, after = next(reversed(player.world.runs.values()))
+        begun_again = player.world.machines["east"].notice
+    _check_checkpoint(left, begun_again, {6})
+    another = replace(begun_again, settings=begun_again.settings | {"checkpoint.resume_manifest": "0" * 64})
+    for notice, agreed in ((another, {6}), (begun_again, set())):
+        with pytest.raises(ValueError, match="not one of the present run"):
+            _check_checkpoint(left, notice, agreed)
+    for name in ("resumed", "first_sample", "held_out", "resumed_best"):
+        assert getattr(again.checkpoint, name) == getattr(first.checkpoint, name), name
+    losses = [
+        next(one.record.loss for one in run.decisions.values() if one.record and one.record.tokens)
+        for run in (before, after)
+    ]
+    assert losses[1] == pytest.approx(losses[0], rel=1e-6)

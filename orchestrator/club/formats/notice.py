@@ -164,6 +164,11 @@ class Notice:
         return next((one for one in self.versions[-1:] if one.state is VersionState.TRAINING), None)
 
     @property
+    def parent(self) -> Version | None:
+        """The version from whose checkpoint the one in training has started. `ClubState.notice` has all versions."""
+        return version_of(self.versions, self.in_training.parent) if self.in_training else None
+
+    @property
     def is_first(self) -> bool:
         """Whether it is about the club's first training run, for which the stages are cut."""
         return len(self.versions) == 1 and self.in_training is not None

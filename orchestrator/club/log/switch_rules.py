@@ -10,6 +10,7 @@ from dataclasses import replace
 from actors.steps.consensus.committed_view import founding_text
 from actors.transport.security.identity import authority_id, is_signed
 from checkpoint.admissions import spans_of
+from checkpoint.format.names import CheckpointId
 from checkpoint.sealing.charter import Charter, Seat
 from checkpoint.sealing.keys import PublicKey
 from orchestrator.artifacts.trustee.key_folder import OWNER
@@ -101,9 +102,18 @@ def _check_checkpoint(before: Notice, after: Notice, returns: Collection[int | N
     if not (type(first) is int and type(timeline) is int and type(commit) is int and manifest):
         raise ValueError("It names no checkpoint.")
     is_of_run = _resumed(after) == _resumed(before) or timeline >= before.first_timeline
-    is_chosen = commit in returns and before.in_training is not None and timeline >= before.in_training.first_timeline
+    is_of_training = before.in_training is not None and timeline >= before.in_training.first_timeline
+    is_chosen = commit in returns and (is_of_training or _is_of_parent(before, timeline, commit, manifest))
     if not ((is_of_run or is_chosen) and first > max(timeline, before.first_timeline)):
         raise ValueError("Its checkpoint is not one of the present run, or its timeline does not follow on that.")
+
+
+def _is_of_parent(notice: Notice, timeline: int, commit: int, manifest: object) -> bool:
+    """Whether a checkpoint is the one with which a later version has begun. No other of an earlier version will do."""
+    parent = notice.parent
+    if parent is None or not parent.is_usable:
+        return False
+    return (parent.checkpoint, parent.manifest) == (CheckpointId(timeline, commit).folder, manifest)
 
 
 def _resumed(notice: Notice) -> tuple[object, ...]:

@@ -37,6 +37,8 @@ def leads_to_run(state: ClubState, rollbacks: Sequence[tuple[int, int]], id: Che
     resumed = CheckpointId(notice.settings.get("checkpoint.resume_timeline") or 0, first_commit)
     if any(commit < id.commit for _, commit in rollbacks) or id > resumed or notice.in_training is None:
         return False
+    if (parent := notice.parent) is not None and id.folder == parent.checkpoint:  # every cut has begun with it
+        return True
     is_given_up = any(id.timeline < timeline and commit < id.commit for timeline, commit in state.branches)
     return id == resumed or (id.timeline >= notice.in_training.first_timeline and not is_given_up)
 

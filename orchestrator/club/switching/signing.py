@@ -79,6 +79,10 @@ def _start_settings(state: ClubState, url: str, saved: Saved) -> dict[str, objec
     if resumed.checkpoint.resume_manifest != saved.manifest:
         raise ConfigError(f"this lab has another manifest of step {saved.commit} than the others")
     settings = {key: value for key, value in shared_settings_of(resumed).items() if key.startswith(OF_A_START)}
+    if notice.parent is not None and notice.parent.manifest == saved.manifest:
+        # The host's notice holds for these, since a version begins its validation and its patience anew.
+        settings.pop("checkpoint.resumed_best", None)
+        settings.pop("checkpoint.held_out", None)
     if any(first == sample for first, _ in config.steering.history.mixes):  # its other loss would look like a spike
         settings["checkpoint.resumed_losses"] = []
     return settings
