@@ -17,6 +17,7 @@ from orchestrator.club.backup import remember_command
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.lab_seats import seated
+from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.club.folder.settings import kept_url, with_club_store
 from orchestrator.club.folder.start import RESTART_S, TO_CONFIRM, printable, start_lines, take_over_folder
 from orchestrator.club.folder.state_disk import place_state
@@ -248,7 +249,7 @@ class GuestCommand:
         if notice is not None:
             self._charters = standing.charters
             learned = (*notice.contacts, *(address for one in standing.charters[-1:] for address in one.contacts))
-            self._addresses = list(dict.fromkeys([*self._addresses, *learned]))
+            self._addresses = list(MovedRelay.read(self._folder).applied_to([*self._addresses, *learned]))
         return standing
 
     def _club(self) -> ClubFolder:
@@ -293,6 +294,7 @@ class GuestCommand:
         charter = next(reversed(self._charters), None)
         host = charter.host if charter else self.ticket.addresses[0][0]
         address = charter.contacts[0] if charter and charter.contacts else self._addresses[0]
+        (address,) = MovedRelay.read(self._folder).applied_to([address])
         cause = self._system.why_unreachable(self._greeter, address)
         return f"{host}, who hosts {self.ticket.run_id}, is not at {address} now{f' ({cause})' if cause else ''}"
 
@@ -324,7 +326,8 @@ class GuestCommand:
         decision = "" if founds else decision
         ticket = replace(self.ticket, settings=notice.settings, data=notice.data, decision=decision, s3=notice.s3)
         known = [address for _, address in ticket.addresses]
-        relays = list(dict.fromkeys([*notice.relays, *with_ports(self._own.mesh.relays)]))
+        moved = MovedRelay.read(self._folder)
+        relays = list(moved.applied_to([*notice.relays, *with_ports(self._own.mesh.relays)]))
         learned = [(notice.host, one) for one in dict.fromkeys([*notice.contacts, *relays]) if one not in known]
         ticket = replace(ticket, addresses=(*ticket.addresses, *learned))
         of_host = [*notice.local_settings, *[f"serve.chat_tokens={notice.chat_tokens}"] * bool(notice.chat_tokens)]
@@ -340,5 +343,6 @@ class GuestCommand:
         else:
             place = {URL: notice.settings.get(RESUME if notice.serves else URL, "")}
             url = with_store_if_there(config, place, ticket.name, self._say).checkpoint.url
-        mesh = replace(config.mesh, joins=not founds, relays=relays)
+        contacts = list(moved.applied_to(config.mesh.contacts))
+        mesh = replace(config.mesh, joins=not founds, relays=relays, contacts=contacts)
         return with_shared_tokens(replace(with_club_store(config, notice, url), mesh=mesh), self._folder, notice)

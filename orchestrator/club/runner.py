@@ -16,6 +16,7 @@ from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.further_boxes import has_one_command, labs_folder
 from orchestrator.club.folder.host_record import FILE, Training
 from orchestrator.club.folder.lab_seats import with_seat_devices
+from orchestrator.club.folder.moved_relay import move_relay, repeats_line
 from orchestrator.club.folder.remembered import OF_A_LAB
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.formats.approval_files import approve_last_hosted
@@ -43,10 +44,13 @@ from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import flat
 
 OF_A_MACHINE = (
-    *("local.", "limits.", "telemetry.", "model.pretrained", "mesh.proxy"),
+    *("local.", "limits.", "telemetry.", "model.pretrained", "mesh.proxy", "mesh.contacts"),
     *(f"serve.{one.name}" for one in fields(ServeConfig) if one.name not in SHARED_SERVE_SETTINGS),
 )
 """The settings of a former host that its machine keeps as a guest."""
+
+_OF_A_LABS_NETWORK = ("mesh.listen", "mesh.relays", "mesh.relay_", "mesh.preemption_", "mesh.idle_limit_s")
+"""A lab keeps these, too. Its `tessera join` comes here as well, which takes them at any other lab."""
 
 _STILL_TRAINING = (
     "As far as this lab knows, the training has not ended, so this job takes part in it. If the job ends with it, "
@@ -147,6 +151,9 @@ def join(
         return 0
     folder = prepare(ticket)
     own = system.ticket_config(ticket, folder, settings)
+    given = [key for setting in settings for key in from_argument(setting)]
+    if "mesh.contacts" in given and own.mesh.contacts:
+        move_relay(folder, own.mesh.contacts[0], is_repeated=repeats_line(system))
 
     def role(waiting: Waiting) -> Role:
         def check_block(config: RunConfig) -> None:
@@ -158,7 +165,6 @@ def join(
         command = GuestCommand(ticket, settings, waiting, console, system, check_block)
         return with_switches(command, waiting, own, system, continues=continues and not system.is_restarted)
 
-    given = [key for setting in settings for key in from_argument(setting)]
     return _take_part("join", folder, own, given, role, console, system)
 
 
@@ -238,7 +244,7 @@ def _as_guest(
 ) -> int:
     """Take part with the key and the certificate that this machine has. It needs no ticket."""
     club = club_named(f"{training.run_id}/{training.name}")
-    kept = (*OF_A_MACHINE, *OF_A_LAB) if club.notice.labs else OF_A_MACHINE
+    kept = (*OF_A_MACHINE, *OF_A_LAB, *_OF_A_LABS_NETWORK) if club.notice.labs else OF_A_MACHINE
     own = ((key, value) for key, value in flat(as_settings(config)) if key in given and key.startswith(kept))
     settings = [f"{key}={json.dumps(value)}" for key, value in own]
     return join(own_ticket(training), settings, console, system, continues=options.continues)

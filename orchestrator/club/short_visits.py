@@ -45,5 +45,5 @@ def _carry_mail(club: ClubFolder, network: Network) -> bool:
             use_proxy(proxy)  # only now, because a login node may not reach the proxy of the compute nodes
             is_held = exchange_at_relays(club, network)
         if running_join(club.folder) is None:
-            duties.exchange(list(dict.fromkeys(known_addresses(club)))[:MAX_CALLED])
+            duties.exchange(known_addresses(club)[:MAX_CALLED])
     return is_held or duties.courier.has_visited

@@ -20,6 +20,7 @@ from checkpoint.storage.user_folders import checked_name
 from orchestrator.club.duties import Duties
 from orchestrator.club.folder.club_folder import ClubFolder, club_named
 from orchestrator.club.folder.host_record import FILE, REVOKED, TICKETS, Training
+from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.club.folder.settings import asked_settings, is_in_recipe
 from orchestrator.club.folder.start import end_command
 from orchestrator.club.folder.stored_state import COMMAND
@@ -202,7 +203,8 @@ def make_host(club: ClubFolder, training: Training, config: RunConfig) -> None:
 def known_addresses(club: ClubFolder) -> list[str]:
     """Return where the host of the club's last run, and its other members, have listened."""
     saved = read_saved(club.folder / club.folder.name).addresses
-    return [*club.notice.contacts, *(one.removeprefix("tcp:") for one in saved)]
+    known = [*club.notice.contacts, *(one.removeprefix("tcp:") for one in saved)]
+    return list(MovedRelay.read(club.folder).applied_to(known))
 
 
 def _await_consent(

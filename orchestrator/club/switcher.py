@@ -23,6 +23,7 @@ from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.further_boxes import labs_folder, merge_boxes
+from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.club.folder.start import printable, take_over_folder
 from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import keep_notice, mark_finished, standing_of
@@ -33,6 +34,7 @@ from orchestrator.club.formats.notice import Notice
 from orchestrator.club.job_end import WITNESSES, is_end_in_mail, nothing_left, tell_of_end
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.log.messages import Inbox
+from orchestrator.club.network.port import relay_line, with_ports
 from orchestrator.club.switching import rule
 from orchestrator.club.switching.cuts import (
     approved_plan,
@@ -166,6 +168,9 @@ class SwitchingLab:
         self._inbox = Inbox()
         self._notice = self._club().notice
         """That of the run which the rule is about."""
+        self._moved = MovedRelay.read(folder)
+        """It stays while this object lasts, since the calls have to go where the participants are."""
+        self._further_relays = with_ports(own.mesh.relays)
         self._speeds: tuple[object, float, tuple[list[rule.CutSpeed], int]] | None = None
         """From what and when `cut_speeds` was last computed, and its result."""
         self._rule: tuple[object, rule.SwitchRule, int] | None = None
@@ -243,7 +248,7 @@ class SwitchingLab:
         self._waiting.note(printable(reason))
         duties = Duties(folder, self._say, self._limits, system.clock, system.network)
         look = logging_failures(duties.look, "duties")
-        with system.meeting_port(folder, self._notice.relays):
+        with system.meeting_port(folder, self._relays):
             while not self._has_last_checkpoint():
                 look([], is_paced=True)
                 self._pause()
@@ -283,13 +288,15 @@ class SwitchingLab:
         with contextlib.ExitStack() as port:
             is_listening = False
             while True:
+                if MovedRelay.read(self._folder) != self._moved:
+                    raise StartOverError
                 now = system.clock.wall()
                 # The participants of a run find each other through whoever has answered at the relay for longest.
                 overdue = self._calls.overdue(OVERDUE_S, now)
                 has_run = any(one.is_running for lab, one in self._calls.present(now).items() if lab not in overdue)
                 should_listen = self._is_member and (not has_run or now > self._calls.answered_at + UNANSWERED_S)
                 if should_listen and not is_listening:
-                    port.enter_context(system.meeting_port(self._folder, self._notice.relays))
+                    port.enter_context(system.meeting_port(self._folder, self._relays))
                 elif is_listening and not should_listen:
                     port.close()
                 is_listening = should_listen
@@ -374,8 +381,8 @@ class SwitchingLab:
         plan = approved_plan(self._club())
         if now > self._hopeful_since + AGREEING_S + (2 * plan.switch_s if plan else 0.0):
             reason = "the labs that are present have yet to begin their next run"
-        if now > self._calls.answered_at + rule.ABSENT_S:
-            reason = f"nobody answers at the relay {names(list(self._notice.relays))}"
+        if is_cut_off := now > self._calls.answered_at + rule.ABSENT_S:
+            reason = f"nobody answers at the relay {names(list(self._relays))}"
         if not self._is_member:
             reason = "the trustees have approved no cut with this lab yet"
         if reason != self._reason:  # without one, the labs are about to train, and the idle limit does not apply
@@ -383,7 +390,15 @@ class SwitchingLab:
             self._waiting.note(printable(reason))
             if reason:
                 self._say(printable(f"This lab does not train: {reason}."))
+            if is_cut_off and self._is_member:
+                self._tell_of_relay()
         self._pause()
+
+    def _tell_of_relay(self) -> None:
+        """The founder, who was shown the relay's command, may have left long ago."""
+        command = relay_line(Identity.load_or_create(self._folder / self._folder.name), self._relays[0])
+        moving = f"If it has moved, give its new address to `tessera set {self._notice.run_id}` as mesh.relay."
+        self._say(printable(f"`{command}` starts the relay. {moving}"))
 
     def _pause(self) -> None:
         self._system.clock.sleep(TICK_S)
@@ -410,7 +425,7 @@ class SwitchingLab:
         until = system.clock.wall() + UNANSWERED_S + 3 * rule.BEAT_S
         with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as port:
             if self._calls.present(system.clock.wall()).keys() - training:
-                port.enter_context(system.meeting_port(self._folder, self._notice.relays))
+                port.enter_context(system.meeting_port(self._folder, self._relays))
             while (now := system.clock.wall()) < until and self._calls.present(now).keys() - training:
                 self._call(replace(self._presence(now), has_finished=True))
                 system.clock.sleep(TICK_S)
@@ -443,6 +458,10 @@ class SwitchingLab:
             self._say(printable(f"The run pauses: {reason}."))
 
     # At any time
+
+    @property
+    def _relays(self) -> tuple[str, ...]:
+        return self._moved.applied_to([*self._notice.relays, *self._further_relays])
 
     def _effects(self) -> list[rule.Effect]:
         """Call the others if that is due, and return what the rule makes of their words."""
@@ -521,7 +540,7 @@ class SwitchingLab:
         now = self._system.clock.wall()
         seats = (seat for seat in self._charters()[-1].seats if not FURTHER_MACHINE.search(seat.name))
         labs = {seat.key: seat.name for seat in seats if seat.name != self._folder.name}
-        self._answering = self._calls.call(now, own, self._notice.relays, labs, is_leaving=is_leaving)
+        self._answering = self._calls.call(now, own, self._relays, labs, is_leaving=is_leaving)
         self._called = now, own
 
     def _say_goodbye(self) -> None:

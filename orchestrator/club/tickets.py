@@ -9,6 +9,7 @@ from actors.transport.security.succession import Succession
 from actors.transport.security.vouchers import Voucher
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.club.folder.stored_state import standing_of
 from orchestrator.club.formats.tickets import HOSTED
 from orchestrator.config.tickets import RunData, Ticket
@@ -20,7 +21,8 @@ def hosted_ticket(training: Training, name: str, use_by: int, holder: str) -> Ti
     A club may rest for years, so a ticket that was used by the Unix time `use_by` does not end. The host can revoke it.
     """
     owner = training.owner()
-    addresses = tuple((training.name, address) for address in (*training.contacts, *training.further_relays))
+    present = MovedRelay.read(training.folder).applied_to([*training.contacts, *training.further_relays])
+    addresses = tuple((training.name, address) for address in present)
     voucher = Voucher.issue(owner, name, training.run_id, DAYS, holder=holder)
     authority = chain_as_der(owner.ca_pem)
     ticket = Ticket(training.run_id, name, HOSTED, RunData("", 0, ""), addresses, authority, voucher, use_by=use_by)

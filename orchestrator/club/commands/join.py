@@ -141,7 +141,8 @@ def _approve(options: argparse.Namespace, console: Console) -> int:
     if not options.approve:
         raise ValueError("--code goes with --approve, which names the file that the host has sent.")
     settings = [word for word in (options.ticket, *options.set) if word]
-    if options.ticket_file or options.sites or not all(word.startswith("data.") for word in settings):
+    has_flags = any(not setting.startswith("telemetry.") for setting in flag_settings(options))
+    if options.ticket_file or options.sites or has_flags or not all(word.startswith("data.") for word in settings):
         raise ValueError(
             "--approve takes no ticket, and only settings such as data.source. Give others to `tessera join --sites`."
         )

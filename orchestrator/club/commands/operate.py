@@ -45,11 +45,9 @@ def _set(options: argparse.Namespace, console: Console, otherwise: Handler) -> i
     if options.address or options.owner or not has_joined():
         return otherwise(options, console)
     from orchestrator.club.operate.set_settings import ask_for_change, meant_club
-    from orchestrator.run.operate.set_settings import check_without_run
 
     if (club := meant_club(options.run)) is None:
         return otherwise(options, console)
-    check_without_run(options.set)
     return ask_for_change(club, options.set, console, asks=not options.yes)
 
 

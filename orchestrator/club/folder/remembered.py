@@ -18,6 +18,7 @@ from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import FILE, HOST_FILES, is_stray
 from orchestrator.club.folder.lab_seats import free_seat
+from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.club.folder.stored_state import COMMAND, HOST_CONFIG
 from orchestrator.config.entry_changes import EntryChanges
 from orchestrator.config.given import from_argument, from_stored
@@ -169,5 +170,8 @@ def remembered_proxy(folder: Path) -> str:
 
 def _arguments(folder: Path) -> list[str]:
     with contextlib.suppress(OSError, ValueError):
-        return TypeAdapter(list[str]).validate_json((folder / COMMAND).read_bytes())
+        words = TypeAdapter(list[str]).validate_json((folder / COMMAND).read_bytes())
+        if MovedRelay.read(folder).address:  # another command may have named a newer one than this `--address`
+            return [word for word in words if not word.startswith("mesh.contacts=")]
+        return words
     return []

@@ -134,7 +134,8 @@ def invite_labs(
     say(f"tessera join --ticket-file {written[0].name} --sites {shlex.quote(Path(sites).name)}")
     say(OWN_CORPUS)
     for relay in training.relays:
-        say(f"Before the first job, start this at {relay}, and keep it running:\n{relay_line(training, relay)}")
+        command = relay_line(training.identity(), relay)
+        say(f"Before the first job, start this at {relay}, and keep it running:\n{command}")
     return written
 
 

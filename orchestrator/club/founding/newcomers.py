@@ -13,6 +13,8 @@ from actors.participant.storage.state_dir import joined_folders
 from actors.transport.security.identity import Identity
 from orchestrator.artifacts.trustee.members import member_key
 from orchestrator.club.folder.further_boxes import AWAITS_CUTS
+from orchestrator.club.folder.moved_relay import move_relay
+from orchestrator.club.folder.remembered import remembered_guest
 from orchestrator.club.folder.stored_state import keep_notice
 from orchestrator.club.formats.approval import training_lines
 from orchestrator.club.formats.approval_files import mark_approved
@@ -23,6 +25,8 @@ from orchestrator.club.log.rules import changed
 from orchestrator.club.log.switch_rules import OF_A_START
 from orchestrator.club.people.governance import request_lines
 from orchestrator.config.run_config import ConfigError
+from orchestrator.config.tickets import Ticket
+from orchestrator.run.joining.ticket_config import is_renewed
 from orchestrator.run.local.join_lock import only_join
 
 
@@ -104,3 +108,5 @@ class Invitation:
                 keep_notice(folder, folder / folder.name, self.notice, self.head.state.run.encode())
                 mark_approved(folder, self.notice)
                 self.head.save(folder)
+                if ticket := remembered_guest(folder, [])[0]:  # the relay may have moved since the notice was signed
+                    move_relay(folder, Ticket.decode(ticket, is_renewed).addresses[0][1])

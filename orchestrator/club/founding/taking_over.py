@@ -13,12 +13,14 @@ from actors.transport.security.identity import Owner
 from orchestrator.club.backup import remember_settings
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import DECLARED, Training
+from orchestrator.club.folder.moved_relay import meets_at_relay, move_relay, present_relays
 from orchestrator.club.folder.remembered import SOURCES, RememberedHost, remembered_guest
 from orchestrator.club.folder.settings import asked_settings
 from orchestrator.club.founding.declarations import own_declaration
 from orchestrator.club.founding.hosting import stored_declaration
 from orchestrator.club.host import HostOptions
 from orchestrator.club.log.head import stored_head
+from orchestrator.club.network.port import checked_relay
 from orchestrator.club.people.governance import Governance, request_lines
 from orchestrator.club.short_visits import exchange_mail, send_mail
 from orchestrator.club.succession import NEXT_OWNER, is_succeeded, make_host, only_take_over
@@ -52,9 +54,12 @@ def take_over_cuts(
     """
     folder = club.folder
     run_id = club.notice.run_id
-    relay, *further = club.notice.relays
-    if options.address or options.relay not in ("", relay):
-        raise ConfigError(f"The labs go on meeting at {relay}, so leave --address and --relay out.")
+    if options.address or (options.relay not in ("", club.notice.relays[0]) and not meets_at_relay(club)):
+        option = "--address" if options.address else "--relay"
+        raise ConfigError(f"The labs go on meeting at {present_relays(club)[0]}, so leave {option} out.")
+    if options.relay:
+        move_relay(folder, checked_relay(options.relay, "--relay"))
+    relay, *further = present_relays(club)
     if stored_head(folder) is None:
         raise ConfigError(f"{run_id} has not trained here yet. Until it has, another host founds it again.")
     with only_take_over(folder):
@@ -78,7 +83,7 @@ def _ask(club: ClubFolder, owner: Owner, say: Callable[[str], None]) -> None:
     state = rules.log.state
     assert state.labs is not None
     foundings = tuple(founding_signature(club.notice.run_id, owner, cut.founders) for cut in state.labs.cuts)
-    proposal = rules.with_own_host(owner.ca_pem, club.notice.relays[:1], foundings)
+    proposal = rules.with_own_host(owner.ca_pem, present_relays(club)[:1], foundings)
     for line in request_lines(state, rules.intention_of(proposal)):
         say(line)
     if missing := rules.propose(proposal):

@@ -15,10 +15,12 @@ from actors.interface.config import MeshConfig
 from actors.interface.listen_address import AUTO, NOWHERE
 from actors.transport.connections.address import check_reachable, is_loopback, join_address, split_optional_port
 from actors.transport.connections.sockets import lan_host
+from actors.transport.security.identity import Identity
 from actors.transport.tunnel.client import attached, described
 from actors.transport.tunnel.protocol import DEFAULT_PORT as RELAY_PORT
 from actors.transport.tunnel.relay_pass import RelayPass
 from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.shared_home import Place
 
@@ -33,7 +35,8 @@ SILENT_S = 300.0
 
 def with_port(training: Training, mesh: MeshConfig, port: int, address: str, relay: str = "") -> Training:
     """Return the training with the port and the address or relay that a command names. Raises ConfigError."""
-    if not (address or relay):
+    is_named = bool(address or relay)
+    if not is_named:
         address = "" if mesh.advertise in (AUTO, NOWHERE) else mesh.advertise
         relay = mesh.relay
         if mesh.advertise == NOWHERE and not (relay or training.address):
@@ -44,12 +47,10 @@ def with_port(training: Training, mesh: MeshConfig, port: int, address: str, rel
         raise ConfigError("Name either --address or --relay, not both: members connect to one of them.")
     is_relayed = bool(relay) or (training.is_relayed and not address)
     if address := relay or address or training.address:
-        try:
-            host, outside = split_optional_port(address)
-            check_reachable([host])
-        except ValueError as error:
-            raise ConfigError(f"--{'relay' if is_relayed else 'address'}: {error}.") from None
-        address = join_address(host, outside or RELAY_PORT) if is_relayed else address
+        with_relays_port = checked_relay(address, "--relay" if is_relayed else "--address")
+        address = with_relays_port if is_relayed else address
+    if is_relayed and not is_named:
+        (address,) = MovedRelay.read(training.folder).applied_to([address])
     if not 0 <= port < 1 << 16:
         raise ConfigError(f"--port {port} has to be from 1 to 65535.")
     port = port or split_optional_port(mesh.listen)[1] or 0
@@ -57,6 +58,16 @@ def with_port(training: Training, mesh: MeshConfig, port: int, address: str, rel
     if not port and is_relayed and Place.here().job:  # other jobs may have it on this node, and members call the relay
         port = _free_port(bound_host(training, mesh), training.port)
     return replace(training, port=port or training.port)
+
+
+def checked_relay(address: str, option: str) -> str:
+    """Return `host:port` for the value of an option. Raises ConfigError unless others could connect there."""
+    try:
+        host, port = split_optional_port(address)
+        check_reachable([host])
+    except ValueError as error:
+        raise ConfigError(f"{option}: {error}.") from None
+    return join_address(host, port or RELAY_PORT)
 
 
 def _free_port(host: str, preferred: int) -> int:
@@ -132,13 +143,13 @@ async def _relay_state(training: Training, relay: str) -> str:
     except (OSError, ValueError) as error:
         return (
             f"The relay at {relay} cannot be used yet ({described(error)}). Open TCP port {port} of that "
-            f"machine, and run this there:\n{relay_line(training, relay)}"
+            f"machine, and run this there:\n{relay_line(identity, relay)}"
         )
 
 
-def relay_line(training: Training, relay: str) -> str:
-    """Return the command that starts the club's relay at `host:port`."""
-    return f"tessera relay {RelayPass.of(training.identity()).issuer} --port {split_optional_port(relay)[1]}"
+def relay_line(identity: Identity, relay: str) -> str:
+    """Return the command that starts the relay of a member's club at `host:port`."""
+    return f"tessera relay {RelayPass.of(identity).issuer} --port {split_optional_port(relay)[1]}"
 
 
 @dataclass

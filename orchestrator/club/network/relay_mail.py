@@ -27,6 +27,7 @@ from checkpoint.sealing.keys import PrivateKey, PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.moved_relay import present_relays
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.network.asking import Network
 
@@ -67,7 +68,7 @@ def exchange_at_relays(club: ClubFolder, network: Network) -> bool:
     members = {seat.key for seat in state.charter.seats}
     keys = [folder.key for folder in local_keys(club.folder)]
     is_held = False
-    for relay in club.notice.relays:
+    for relay in present_relays(club):
         try:
             letters = network.exchange_at_relay(identity, relay, letter)
         except (OSError, ValueError) as error:  # it may be off

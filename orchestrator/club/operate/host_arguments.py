@@ -13,21 +13,26 @@ from rich.console import Console
 
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.moved_relay import meets_at_relay
 from orchestrator.club.founding.cutting_anew import CuttingAnew
 from orchestrator.club.founding.hosting import found_club, invite_labs
 from orchestrator.club.host import HostOptions
 from orchestrator.club.host_config import host_config, remembered_for, settings_in, taken_over_id
 from orchestrator.club.short_visits import exchange_mail, send_mail
+from orchestrator.club.succession import is_succeeded
 from orchestrator.club.system import System
 from orchestrator.config.given import from_argument
 from orchestrator.config.job_files import check_folder_outside_job
+from orchestrator.config.loading import plain_values
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.sources import from_arguments
 
 _LABS_DEFAULTS = {
     "serve.after_training": "false",  # the jobs would keep their GPUs
 }
 """What a founding adds to the given settings. Its jobs remember that."""
 _LIMIT = "layout.max_model_share"
+_CONTACTS = "mesh.contacts"
 
 
 class Action(Enum):
@@ -107,7 +112,15 @@ class HostConfig:
 def arguments_in(folder: Path, settings: Sequence[str], *, continues: bool) -> HostArguments:
     """Return what a `tessera join` stands for in a folder from `hosting_labs_folder`, which has a host's settings."""
     run_id = f"run_id={json.dumps(folder.parent.name)}"
-    return HostArguments(HostOptions(name=folder.name, continues=continues), set=[run_id, *settings])
+    asked = HostOptions(name=folder.name, continues=continues)
+    if contacts := plain_values(from_arguments(settings), [_CONTACTS]).get(_CONTACTS):
+        training = Training.find(f"{folder.parent.name}/{folder.name}")
+        if meets_at_relay(ClubFolder.at(folder)):
+            asked = replace(asked, relay=str(contacts[0] if isinstance(contacts, list) else contacts))
+            settings = [setting for setting in settings if _CONTACTS not in from_argument(setting)]
+        elif training is not None and not is_succeeded(training):
+            raise ConfigError(f"{folder.name} hosts {training.run_id} at its own port, which `tessera host` can move.")
+    return HostArguments(asked, set=[run_id, *settings])
 
 
 def resolve_host_config(arguments: HostArguments, *, is_restarted: bool) -> HostConfig:

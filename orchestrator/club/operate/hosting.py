@@ -10,15 +10,18 @@ from functools import partial
 from rich.console import Console
 
 from orchestrator.club import runner
+from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.host_record import Training
+from orchestrator.club.folder.moved_relay import meets_at_relay, move_relay, repeats_line
 from orchestrator.club.founding.taking_over import take_over_cuts
 from orchestrator.club.host import HostOptions, training_of
 from orchestrator.club.host_config import other_clubs
+from orchestrator.club.log.head import stored_head
 from orchestrator.club.operate.host_arguments import Action, HostArguments, HostConfig, found, resolve_host_config
-from orchestrator.club.succession import inherited_club, take_over
+from orchestrator.club.succession import inherited_club, is_succeeded, take_over
 from orchestrator.club.system import CommandSystem
 from orchestrator.config.loading import as_settings, as_yaml
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.doctor.checkup import warn_of_unused_proxies
 from orchestrator.run.joining.background import service_unit
 from tessera import runs
@@ -35,13 +38,13 @@ def host_command(arguments: HostArguments, console: Console, system: CommandSyst
         case Action.PRINT:
             return _print(host, arguments)
         case Action.FOUND:
-            return _start(partial(found, arguments), host, console, system)
+            return _start(partial(found, arguments), _with_moved_relay(host, system), console, system)
         case Action.CHECK:
             return _start(runner.check_host, host, console, system)
         case Action.TAKE_OVER:
             return _take_over(host, console, system)
         case Action.RUN:
-            return _start(runner.host, host, console, system)
+            return _start(runner.host, _with_moved_relay(host, system), console, system)
 
 
 def _print(host: HostConfig, arguments: HostArguments) -> int:
@@ -51,6 +54,20 @@ def _print(host: HostConfig, arguments: HostArguments) -> int:
         check_run("host", config)
     sys.stdout.write(service_unit(config.run_id) if arguments.service else as_yaml(config, values_of=as_settings))
     return 0
+
+
+def _with_moved_relay(host: HostConfig, system: CommandSystem) -> HostConfig:
+    """Remember a relay that a lab names. With cuts, its job meets the others there before any run has a config."""
+    asked = host.asked
+    training = training_of(host.config, asked)
+    head = stored_head(training.folder)
+    if asked.address and head and head.state.has_cuts and meets_at_relay(ClubFolder.at(training.folder)):
+        raise ConfigError(f"Labs with several cuts meet at a relay. If that has moved, give --relay {asked.address}.")
+    is_in_config = host.config.mesh.relay and training.is_relayed and not is_succeeded(training)
+    if not (asked.relay or is_in_config):
+        return host
+    relay = move_relay(training.folder, training.address, is_repeated=repeats_line(system))
+    return dataclasses.replace(host, asked=dataclasses.replace(asked, relay=relay))
 
 
 def _start(

@@ -10,6 +10,7 @@ import math
 import shutil
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
@@ -77,7 +78,7 @@ class Player:
         """The labs whose jobs still run without one of their nodes."""
         world.has_reference = True
         world.watch = self._watch
-        world.hub.relays[RELAY] = self._answering_at_relay
+        self.start_relay(RELAY)
 
     def add_job(self, lab: Lab) -> Job:
         """Give a lab its machine and its scheduler."""
@@ -92,12 +93,19 @@ class Player:
             self.world.machines[machine.name] = machine
         return Job(self.world, lab, machines, self.met, hosts=lab is self.story.labs[0])
 
-    def _answering_at_relay(self) -> str:
+    def start_relay(self, address: str) -> None:
+        """Let a relay listen at an address."""
+        self.world.hub.relays[address] = partial(self._answering_at_relay, address)
+
+    def _answering_at_relay(self, address: str) -> str:
         """A relay passes a call to the host's participant, or else to whoever has been attached for longest."""
         attached: list[tuple[bool, float, str]] = []
         for machine in self.world.machines.values() if self.world.now >= self._relay_back_at else ():
             homes = (home for home in (machine.home, *machine.further_homes) if home and home.up and home.runtime)
+            homes = (home for home in homes if address in (home.spec.mesh.relay, *home.spec.mesh.relays))
             attached += ((home.spec.mesh.has_ticket, home.since, home.peer) for home in homes)
+            if address not in machine.relays:
+                continue
             if machine.meets_since is not None:
                 attached.append((True, machine.meets_since, machine.peer))
             if machine.lobby is not None:

@@ -44,6 +44,8 @@ class Machine:
     """The nodes of its job, if its one command has them all."""
     meets_since: float | None = field(default=None, kw_only=True)
     """The time since which its waiting command answers at the relay."""
+    relays: tuple[str, ...] = field(default=(), kw_only=True)
+    """Those at which its waiting command or its lobby has answered last."""
     job_ends_at: float = field(default=math.inf, kw_only=True)
     """The world's time at which its job reaches its limit."""
     lobby: LobbyPort | None = None

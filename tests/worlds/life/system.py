@@ -133,6 +133,7 @@ class SimulatedSystem(CommandSystem):
     def lobby(self, training: Training, host: str, signed: bytes, charters: Sequence[Charter]) -> LobbyPort:
         # Guests call it from their own programs, so it cannot ask the world whose turn it is.
         clock = SimpleNamespace(monotonic=lambda: self._world.now)
+        self._world.current.relays = training.relays
         return MemoryLobby(self._world.current, training, host, signed, charters, clock)
 
     @contextmanager
@@ -140,6 +141,7 @@ class SimulatedSystem(CommandSystem):
         machine = self._world.current
         self._world.address_of(Identity.load_or_create(folder / folder.name).peer_id)
         machine.meets_since = self._world.now
+        machine.relays = tuple(relays)
         try:
             yield
         finally:

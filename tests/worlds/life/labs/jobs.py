@@ -73,6 +73,8 @@ class Job:
         self.exit_codes: dict[str, int] = {}
         """Of the commands of this attempt that have returned, by their seats."""
         self.fruitless_starts = 0
+        self.relay = ""
+        """The `--relay` in its line if it runs `tessera host`, and else the `--address`."""
         self.purges_snapshots = False
         """Whether its scratch disk loses the snapshots when this attempt has ended."""
         self.loses_home = False
@@ -193,13 +195,15 @@ class Job:
         world = self._world
         console = world.console(machine)
         box = f"{CLUB}/{machine.name}" if machine.folder.exists() else CLUB  # cuts leave a lab one folder
+        moved = [f'mesh.contacts=["{self.relay}"]'] if self.relay else []
         if self.hosts and machine is self.machines[0]:
             further = [f"train.steps={FURTHER_STEPS}", *self._settings] if self._continues else []
-            code = host_command(host_options(continues=self._continues, set=further), console, world.system)
+            options = host_options(continues=self._continues, set=further, relay=self.relay)
+            code = host_command(options, console, world.system)
         elif (folder := hosting_labs_folder(box)) is not None:
-            code = host_command(arguments_in(folder, [], continues=self._continues), console, world.system)
+            code = host_command(arguments_in(folder, moved, continues=self._continues), console, world.system)
         else:
-            ticket, settings = remembered_join(box, [])
+            ticket, settings = remembered_join(box, moved)
             code = runner.join(
                 Ticket.decode(ticket, is_renewed), settings, console, world.system, continues=self._continues
             )
