@@ -129,8 +129,10 @@ class Handover(Interruption):
         """Whether a kill has cost this member the newest commit. The others would wait for its part in vain."""
         context = self._context
         held = context.held
-        is_empty = held.built and held.commit < 0 and not (held.restoring or held.loading)
-        return is_empty and context.step not in context.rollback_candidates
+        if not held.built or held.restoring or held.loading or held.applying is not None:
+            return False
+        # It may hold an older commit: in a run that began without a checkpoint, new shards hold the initial weights.
+        return not context.ready and context.step not in context.rollback_candidates
 
     def _stays(self) -> bool:
         """Tell the others, and stay until the checkpoint exists, has failed, or lacks a stage."""

@@ -68,13 +68,25 @@ def test_it_does_not_wait_for_that_step_for_ever():
     assert member.has_gone
 
 
+@pytest.mark.parametrize("held", [-1, 0], ids=["no weights", "initial weights"])
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_a_member_that_a_kill_has_left_without_the_commit_does_not_wait_for_a_checkpoint(has_snapshot):
+def test_a_member_that_a_kill_has_left_without_the_commit_does_not_wait_for_a_checkpoint(has_snapshot, held):
     member = ReadyMember()
     context = member.context
     context.plan.reported = None
     context.held.built = True
-    context.held.commit = -1
+    context.held.commit = held
     context.saved.snapshots = frozenset([(0, context.step)] * has_snapshot)
     member.wait(3 * parts.BEAT)
     assert member.has_gone != has_snapshot
+
+
+def test_a_member_that_still_applies_the_last_update_stays_for_the_checkpoint():
+    member = ReadyMember()
+    context = member.context
+    context.plan.reported = None
+    context.held.built = True
+    context.held.commit = context.step - 1
+    context.held.applying = SimpleNamespace(commit=context.step)
+    member.wait(3 * parts.BEAT)
+    assert member.saves and not member.has_gone
