@@ -40,6 +40,8 @@ class Program(threading.Thread):
         self.has_ended = False
         self.is_restarted = False
         """Whether the command has started itself again."""
+        self.restarts = 0
+        """How often it has."""
         self.is_interrupted = False
         """Whether it has noticed Ctrl+C or SIGTERM."""
         self.error: BaseException | None = None

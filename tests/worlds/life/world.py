@@ -141,6 +141,7 @@ class LifeWorld(MachineWorld):
             except StartsAgain:
                 Program.current().sleep(1.0)
                 Program.current().is_restarted = True
+                Program.current().restarts += 1
 
     def approve(self, machine: Machine, code: str) -> bool:
         """Do what `tessera trustee approve --request CODE` does, and return whether anything has that code."""

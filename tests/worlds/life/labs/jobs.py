@@ -82,7 +82,12 @@ class Job:
         self._world = world
         self._met = met
         self._queued_s = 0.0
+        self._queues_s: list[float] = []
+        """How long each attempt since the last `sbatch` was queued."""
         self._rules: dict[str, IdleRule] = {}
+        """The newest one of each seat since the last `sbatch`."""
+        self._made_for: dict[str, tuple[float, ...]] = {}
+        """The command's restarts and the limits for which each seat's rule was made, if that was in this attempt."""
         self._signalled_at = math.inf
         self._begin = 0.0
         """The world's time before which the next attempt is not eligible."""
@@ -110,6 +115,8 @@ class Job:
         self._requeues = 0
         self._begin = 0.0
         self.fruitless_starts = 0
+        self._queues_s = []
+        self._rules = {}
         self._continues = continues
         self.submit(at)
 
@@ -178,7 +185,8 @@ class Job:
         self.starts_at = world.now
         self.is_late = self._queued_s > IDLE_LIMIT_S / 2
         self.exit_codes = {}
-        self._rules = {}
+        self._made_for = {}
+        self._queues_s.append(self._queued_s)
         self.fruitless_starts += 1
         self._tell(f"starts after {self._queued_s:.0f} s in its queue")
         if self.is_late:
@@ -258,13 +266,7 @@ class Job:
                 self._met.add("wait for a disk")
             if state.has_stepped:
                 self.fruitless_starts = 0
-            if machine.name not in self._rules:
-                self._rules[machine.name] = IdleRule(
-                    state.mesh,
-                    queued_s=self._queued_s,
-                    fruitless_starts=max(0, self.fruitless_starts - 1),
-                )
-            for effect in self._rules[machine.name].handle(now, state.awaited, has_stepped=state.has_stepped):
+            for effect in self._rule(machine, state.mesh).handle(now, state.awaited, has_stepped=state.has_stepped):
                 match effect:
                     case Wait(awaited, until):
                         self._tell(f"keeps its nodes for {until - now:.0f} s: {awaited}")
@@ -277,6 +279,23 @@ class Job:
                         self._tell(f"is held: {awaited}")
                         self._is_held = True
                         self._signal()
+
+    def _rule(self, machine: Machine, mesh: MeshConfig) -> IdleRule:
+        """Return that of a seat's process. A new one gets what `attempts.py` keeps of the earlier ones."""
+        name = machine.name
+        inputs = machine.programs[0].restarts, mesh.idle_limit_s, mesh.max_idle_s, mesh.common_start_s
+        if inputs != self._made_for.get(name):
+            before = self._rules.get(name) or IdleRule(mesh)
+            self._rules[name] = IdleRule(
+                mesh,
+                queued_s=self._queued_s,
+                fruitless_starts=max(0, self.fruitless_starts - 1),
+                recent_queues_s=self._queues_s,
+                idle_since=before.idle_since if name in self._made_for else math.inf,
+                stalled_since=before.stalled_since,
+            )
+            self._made_for[name] = inputs
+        return self._rules[name]
 
     def _tell(self, text: str) -> None:
         self._world.tell(self.machines[0], f"JOB {text}")
