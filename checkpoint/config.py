@@ -97,7 +97,7 @@ class StartingPoint:
     resumed_skips: list[int] = field(default_factory=list, hash=False)
     """The step and then the samples of each skip that labs have made with earlier cuts."""
     is_restart: bool = False
-    """Whether the run's driver has started it again on other nodes, so that its report goes on."""
+    """Whether the run has started again, on other nodes or without a checkpoint in another cut. Its report goes on."""
 
     @property
     def best_before(self) -> BestStep | None:

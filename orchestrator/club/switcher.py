@@ -26,7 +26,7 @@ from orchestrator.club.folder.further_boxes import labs_folder, merge_boxes
 from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.club.folder.start import printable, take_over_folder
 from orchestrator.club.folder.state_disk import place_state
-from orchestrator.club.folder.stored_state import keep_notice, mark_finished, standing_of
+from orchestrator.club.folder.stored_state import is_bound, keep_notice, mark_bound, mark_finished, standing_of
 from orchestrator.club.folder.version_results import is_last
 from orchestrator.club.formats.charters import install_succession
 from orchestrator.club.formats.labs import SignedCut
@@ -337,8 +337,8 @@ class SwitchingLab:
             keep_notice(folder, folder / folder.name, notice, standing.unprepared)
         if standing.unprepared or notice.run != self._notice.run:  # the relay's mail may have brought it at the start
             labs = all_names(sorted(labs_of(notice)))
-            step = notice.settings.get("checkpoint.resume_commit", 0)
-            self._say(printable(f"{labs} go on from step {step:,}, with {len(notice.founders)} stages."))
+            start = f"go on from step {notice.first_commit:,}" if notice.first_commit else "begin the training"
+            self._say(printable(f"{labs} {start}, with {len(notice.founders)} stages."))
             if self._folder.name not in labs_of(self._notice):  # it has not seen them decided
                 for step, samples in _skips(notice)[len(_skips(self._notice)) :]:
                     self._say(
@@ -372,7 +372,9 @@ class SwitchingLab:
             self._finish()
         reason = ""
         for effect in effects:
-            if isinstance(effect, rule.Switch):
+            if isinstance(effect, rule.Switch) and stored_head(self._folder) is None:
+                reason = self._begin_log()
+            elif isinstance(effect, rule.Switch):
                 self._try_to_sign(effect)
             elif isinstance(effect, rule.Wait):
                 reason = effect.reason
@@ -405,9 +407,27 @@ class SwitchingLab:
         if (self._folder / LEAVE).exists():
             raise KeyboardInterrupt
 
+    def _begin_log(self) -> str:
+        """Bind this lab to the founding, and return what it has to wait for; an empty text if nothing.
+
+        The host does so first. It may found the club again until then, and would not know that the others have begun.
+        """
+        folder = self._folder
+        notice = self._notice
+        if is_bound(folder, notice):
+            return ""
+        others = self._calls.present(self._system.clock.wall())
+        is_settled = any(other.is_bound and other.run == notice.number for other in others.values())
+        if is_settled or folder.name == notice.host or standing_of(folder, folder / folder.name, notice).has_history:
+            mark_bound(folder, notice)
+        elif notice.host not in others:
+            return f"waiting for {notice.host}, since the first step needs the host's job"
+        return ""
+
     def _sign(self, switch: rule.Switch) -> None:
         head = stored_head(self._folder)
-        if head is None or head.state.notice.run != self._notice.run or not self._progress.manifest(switch.checkpoint):
+        lacks_manifest = switch.checkpoint.manifest and not self._progress.manifest(switch.checkpoint)
+        if head is None or head.state.notice.run != self._notice.run or lacks_manifest:
             return  # the mail brings what is missing
         if self._signed == (head.state.entry, switch):
             return
@@ -527,7 +547,7 @@ class SwitchingLab:
                 plan.switch_s,
                 wait_s,
                 -math.inf if notes.handed_over_at is None else notes.handed_over_at,
-                notice.settings.get("checkpoint.resume_commit") or 0,
+                notice.first_commit,
             )
             self._rule = (inputs, speeds), made, cut
         return self._rule[1:]

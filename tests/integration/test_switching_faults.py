@@ -24,7 +24,6 @@ from tests.worlds.life.labs.login_node import on_login_node
 from tests.worlds.life.labs.story import NAMES, Blow, Lab
 from tests.worlds.life.machine import CLUB
 from tests.worlds.life.world import LifeWorld
-from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
 
@@ -113,11 +112,15 @@ def test_the_commands_of_a_club_with_one_cut_cannot_strand_a_training_with_sever
             at_east(lambda: rules.without("north"))
 
 
-def test_a_lab_that_is_killed_before_the_first_checkpoint_cannot_be_left_out():
+def test_a_lab_that_is_killed_before_the_first_checkpoint_can_be_left_out():
     with LifeWorld(9) as world:
         player = Player(world, Story(9, steps=200))
         player.begin()
         player.play_until(lambda: player.step >= 1 and world.machines["north"].state)
         player.strike(Strike("west", 0, Blow.KILL, away_s=math.inf))
-        with pytest.raises(Violation, match="knows no checkpoint yet"):
-            Cutting(player, FOUR[:3]).ask("layout.max_model_share=0.85")
+        cutting = Cutting(player, FOUR[:3])
+        request = cutting.ask("layout.max_model_share=0.85")
+        for lab in FOUR[1:3]:
+            cutting.consent(lab, request)
+        player.play_until(lambda: len(player.trained) == 2)
+        assert "agrees to give up the steps after 0" in world.trace.text()

@@ -61,11 +61,11 @@ class EarlierCuts:
         later = self._genesis
         stored = [run.genesis for run in self._runs.named(later.run_id)]
         files = files_by_run(self._store)
-        for genesis, _ in earlier_runs(self._genesis, stored):
+        for genesis, end in earlier_runs(self._genesis, stored):
             folder = cut_folder(self._report, genesis)
             if not (folder / WHOLE).exists():
                 has_added |= self._complete(folder, genesis, later, files.get(genesis.config_hash, []))
-                is_whole &= (folder / WHOLE).exists()
+                is_whole &= (folder / WHOLE).exists() or not end  # it may have made no decision
             later = genesis
         self._is_whole = is_whole and begins_training(later)
         if has_added:

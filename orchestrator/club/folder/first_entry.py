@@ -24,6 +24,8 @@ from checkpoint.storage.holding_marks import from_marks, stored_marks
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.club.folder.settings import as_noticed
+from orchestrator.club.folder.stored_state import is_bound
 from orchestrator.club.formats.charters import trustee_name
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log import changes as log
@@ -31,6 +33,8 @@ from orchestrator.club.log.changes import Intention, Model
 from orchestrator.club.log.state import ClubState
 from orchestrator.club.migrations.contributions import contributed_files
 from orchestrator.club.migrations.seats import approved_machines, unlisted_founders, within_share
+from orchestrator.config.run_config import RunConfig
+from sharding.plan.layer_shares import LayerShares
 
 
 def voted_machines(store: Store, run_id: str) -> dict[str, tuple[str, str]]:
@@ -74,7 +78,7 @@ class EarlierClub:
         )
 
     def first_entry(self) -> Intention | None:
-        """Return what this member would sign; None until it has the records of a run."""
+        """Return what this member would sign; None until it has the records of a run, or is bound to its founding."""
         state = self.state
         if not state.model.shares:
             return None
@@ -103,6 +107,9 @@ class EarlierClub:
         owners = {charter.owner for charter in self.charters}
         runs = [one for one in StoredRuns(self._store).named(self._notice.run_id) if str(one.owner) in owners]
         own = [one for one in runs if one.checkpoint.first_timeline == self._notice.first_timeline]
+        if not own and is_bound(self._folder, self._notice):
+            config = as_noticed(RunConfig(), self._notice)
+            return Model.of(LayerShares.of(config.model, config.layout))
         return Model.of(max(own or runs, key=lambda one: one.checkpoint.first_timeline).model) if runs else Model()
 
     @cached_property

@@ -34,6 +34,8 @@ FINISHED = "finished.notice"
 """The file in a member's folder with the number of the notice whose training run this machine has seen to its end."""
 GIVEN_UP = "given-up.notice"
 """The file in the host's folder with the number of the notice whose run has not begun, because a founder has gone."""
+BOUND = "bound.notice"
+"""The file in a lab's folder with the number of the founding that begins its log before any run; see `mark_bound`."""
 RESTORED = "restored.lock"
 """Marks a folder that has come from a backup, until its machine has heard from another member."""
 # The arguments with which a member takes part, and the settings that a host has given.
@@ -141,7 +143,8 @@ def standing_of(folder: Path, participant: Path, notice: Notice | None) -> Store
     else:
         signed = signed_charters(Store.open(str(folder / KEPT)), notice.run_id)
         known = replace(known, amended=followed(notice.charters, signed))
-    if known.has_finished or (notice.phase is Phase.TRAINING and newest_timeline(folder) >= notice.first_timeline):
+    is_settled = known.has_finished or is_bound(folder, notice)
+    if is_settled or (notice.phase is Phase.TRAINING and newest_timeline(folder) >= notice.first_timeline):
         return replace(known, has_begun=True, has_decided=True)
     if has_begun(participant, notice.first_timeline) and not known.unprepared:
         known = replace(known, has_begun=True, has_decided=_has_decided(participant, notice.run_id))
@@ -230,6 +233,20 @@ def mark_given_up(folder: Path, notice: Notice) -> None:
     """Carry out the effect `MarkGivenUp`. Raises OSError."""
     with atomic_write(folder / GIVEN_UP) as file:
         file.write(str(notice.number).encode())
+
+
+def mark_bound(folder: Path, notice: Notice) -> None:
+    """Let a founding count as if its run had made a decision. Raises OSError.
+
+    The lab then signs the log's first entry, which a switch needs, and takes part in no other founding of the club.
+    """
+    with atomic_write(folder / BOUND) as file:
+        file.write(str(notice.number).encode())
+
+
+def is_bound(folder: Path, notice: Notice) -> bool:
+    """Whether `mark_bound` has noted this notice."""
+    return _is_marked(folder / BOUND, notice)
 
 
 def mark_damaged(folder: Path, checkpoint: str) -> None:

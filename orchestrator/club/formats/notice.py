@@ -77,7 +77,7 @@ class CutStart:
     number: int
     cut: SignedCut
     settings: dict[str, Any]
-    """Those that name the checkpoint, and those that the trustees have decided since the founding."""
+    """Those that name the checkpoint, if there is one, and those that the trustees have decided since the founding."""
     club: str
     charter: str
     host: str = ""
@@ -157,6 +157,11 @@ class Notice:
     def first_timeline(self) -> int:
         """The timeline with which its run begins. It is above those of all earlier notices."""
         return int(self.settings.get("checkpoint.first_timeline", 0))
+
+    @property
+    def first_commit(self) -> int:
+        """The commit with which its run begins."""
+        return int(self.settings.get("checkpoint.resume_commit") or 0)
 
     @property
     def in_training(self) -> Version | None:

@@ -206,11 +206,6 @@ class CuttingAnew:
         progress = Progress(self.club.folder)
         saved = progress.presence(state.notice, 0.0, is_running=False).checkpoint
         manifest = progress.manifest(saved) if saved else None
-        if saved is None and (gone := labs_of(state.notice).difference(*map(labs_of, cuts))):
-            return (
-                f"This lab knows no checkpoint yet, and the others could write none without {all_names(sorted(gone))}. "
-                "A job writes one when `scancel` ends it while the labs train."
-            )
         if manifest is None or any(can_load(cut, self.club, manifest, state.charters) for cut in cuts):
             return ""
         return (

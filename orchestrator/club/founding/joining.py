@@ -177,7 +177,8 @@ def approve_founding(
     if any(map(running_join, folders)):
         say("Your job follows by itself.")
         return True
-    say("Unless your job is in the queue, submit it on any day. The training begins when the jobs of all labs run:")
+    needed = "the host and a majority" if has_cuts(notice) else "all labs"
+    say(f"Unless your job is in the queue, submit it on any day. The training begins when the jobs of {needed} run:")
     for line in job_lines(notice, lab_of(folders[0].name), "join"):
         say(line)
     return True
@@ -265,7 +266,8 @@ def _offered_run(path: Path) -> tuple[Notice, bytes, list[Path]]:
         raise ConfigError(f"This lab hosts {path}, so it has nothing to approve.")
     newest = max((club.notice for club in clubs), key=lambda notice: notice.number)
     assert newest.labs is not None
-    folders = [club.folder for club in clubs if club.notice.run == newest.run and club.folder.name in newest.labs.seats]
+    seats = {*newest.labs.seats, *(name for cut in newest.labs.cuts for name in cut.seats)}
+    folders = [club.folder for club in clubs if club.notice.run == newest.run and club.folder.name in seats]
     if newest.in_training is None or not folders:
         raise ConfigError(f"{path} has no training run that gives this lab a stage, so there is nothing to approve.")
     return newest, b"", folders

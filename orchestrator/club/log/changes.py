@@ -195,7 +195,7 @@ class ServeWithoutHost:
 
 @dataclass(frozen=True)
 class SwitchCut:
-    """Labs continue their training from a checkpoint with an approved cut."""
+    """Labs continue their training with an approved cut, from a checkpoint or from the initial weights."""
 
     cut: int
     """The number of the cut."""

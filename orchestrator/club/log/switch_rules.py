@@ -25,7 +25,7 @@ from orchestrator.club.log.state import ClubState, signed_notice
 from orchestrator.config.roster import voters_of
 from orchestrator.telemetry.ledger.genesis import fingerprint
 
-OF_A_START = ("checkpoint.resume_", "checkpoint.resumed_", "checkpoint.first_", "checkpoint.held_out")
+OF_A_START = tuple(f"checkpoint.{name}" for name in ("resume_", "resumed_", "first_", "held_out", "is_restart"))
 """The beginnings of the keys of the only settings that a switch may name."""
 UNSIGNED = "The new host has not signed the cuts that are approved now. It repeats `tessera host --take-over`."
 MAX_BRANCHES = 32
@@ -68,7 +68,7 @@ def switched(state: ClubState, switch: SwitchCut) -> ClubState:
     returns = {commit_of(change) for change in state.settings[state.applied_settings : applied]}
     _check_checkpoint(before, after, returns)
     rollbacks = enumerate(switch.rollbacks, before.first_timeline + 1)
-    branches = (*state.branches, *rollbacks, (after.first_timeline, after.settings["checkpoint.resume_commit"]))
+    branches = (*state.branches, *rollbacks, (after.first_timeline, after.first_commit))
     return replace(state, run=run, applied_settings=applied, branches=branches[-MAX_BRANCHES:])
 
 
@@ -99,6 +99,12 @@ def _check_checkpoint(before: Notice, after: Notice, returns: Collection[int | N
     """Only the trustees send a training to a checkpoint of an earlier cut. `returns` has the commits that they name."""
     first = after.settings.get("checkpoint.first_timeline")
     timeline, commit, manifest = _resumed(after)
+    if after.settings.get("checkpoint.is_restart"):  # from the initial weights
+        if any(_resumed(before)) or any(value is not None for value in _resumed(after)):
+            raise ValueError("It begins the training again, although that has a checkpoint.")
+        if not (type(first) is int and first > before.first_timeline):
+            raise ValueError("Its timeline does not follow on that of the present run.")
+        return
     if not (type(first) is int and type(timeline) is int and type(commit) is int and manifest):
         raise ValueError("It names no checkpoint.")
     is_of_run = _resumed(after) == _resumed(before) or timeline >= before.first_timeline

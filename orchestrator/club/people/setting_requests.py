@@ -214,4 +214,4 @@ def _of_present_cut(notice: Notice, decision: Decision | None) -> Decision:
     if decision is not None and decision.view_number > 0:
         return decision
     members = tuple(Voter(founder.peer_id, 0, founder.name, founder.stage) for founder in notice.founders)
-    return Decision(0, 1, members, notice.settings["checkpoint.resume_commit"])
+    return Decision(0, 1, members, notice.first_commit)

@@ -18,9 +18,9 @@ from orchestrator.run.checkpoints.carried_over import after_skips
 from sharding.plan.steering import MIX, Change
 
 
-def with_steering(saved: Saved | None, decision: Decision | None, notice: Notice) -> Saved | None:
+def with_steering(saved: Saved, decision: Decision | None, notice: Notice) -> Saved:
     """Return a checkpoint with what the present run has decided up to its newest decision."""
-    if saved is None or decision is None:
+    if decision is None:
         return saved
     decided_at = tuple(change.step + change.moved for change in decision.changes if change.signature)
     skips = {number: change for number, change in enumerate(decision.changes) if change.skipped}
@@ -71,6 +71,7 @@ def steered_start(config: RunConfig, agreed: Sequence[SetSettings], saved: Saved
     checkpoint = replace(
         config.checkpoint,
         resume_manifest=saved.manifest,
+        is_restart=not saved.manifest,
         resumed_changes=replace(history, mixes=mixes).to_text(),
         resumed_skips=[number for skip in skips for number in skip],
     )

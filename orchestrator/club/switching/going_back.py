@@ -33,8 +33,7 @@ def leads_to_run(state: ClubState, rollbacks: Sequence[tuple[int, int]], id: Che
     notice = state.notice
     if id.timeline >= notice.first_timeline:
         return id.timeline == timeline_of(tuple(rollbacks), id.commit, notice.first_timeline)
-    first_commit = notice.settings.get("checkpoint.resume_commit") or 0
-    resumed = CheckpointId(notice.settings.get("checkpoint.resume_timeline") or 0, first_commit)
+    resumed = CheckpointId(notice.settings.get("checkpoint.resume_timeline") or 0, notice.first_commit)
     if any(commit < id.commit for _, commit in rollbacks) or id > resumed or notice.in_training is None:
         return False
     if (parent := notice.parent) is not None and id.folder == parent.checkpoint:  # every cut has begun with it

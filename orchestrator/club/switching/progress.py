@@ -22,12 +22,13 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
+from orchestrator.club.folder.stored_state import is_bound
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.switching.carried import with_steering
 from orchestrator.club.switching.cuts import own_seats
 from orchestrator.club.switching.going_back import last_return, leads_to_run, way_back
-from orchestrator.club.switching.rule import Presence, Saved, WayBack
+from orchestrator.club.switching.rule import BEGINNING, Presence, Saved, WayBack
 
 RUN_NOTES = "switching.json"
 
@@ -78,7 +79,7 @@ class Progress:
         """Return what this lab says of itself in the run of a notice."""
         notes = RunNotes.read(self._folder, notice.number)
         decision = self._newest_vote(notice)
-        step = int(notice.settings.get("checkpoint.resume_commit") or 0)
+        step = notice.first_commit
         if decision is not None:
             step = max(step, decision.step)
         waited_s = now - notes.lacks_since[1] if notes.lacks_since and notes.lacks_since[0] == step else 0.0
@@ -87,7 +88,7 @@ class Progress:
         if decision is not None and decision.finished:  # the closing step changes no weight
             step -= 1
         own = Presence(notice.number, step, checkpoint, timeline, is_running, notes.has_closed, waited_s, seconds_left)
-        return replace(own, way_back=self._way_back(notice, decision))
+        return replace(own, way_back=self._way_back(notice, decision), is_bound=is_bound(self._folder, notice))
 
     def _way_back(self, notice: Notice, decision: Decision | None) -> WayBack | None:
         """Return what this lab has of the checkpoint to which the trustees send the training, until that is settled."""
@@ -116,8 +117,8 @@ class Progress:
                     found += [vote.decision, *([vote.accepted.decision] if vote.accepted else [])]
         return max(found, key=lambda decision: decision.slot, default=None)
 
-    def _newest_checkpoint(self, notice: Notice, decision: Decision | None) -> Saved | None:
-        """Return the run's newest checkpoint that no rollback has given up, or else the one that it began with."""
+    def _newest_checkpoint(self, notice: Notice, decision: Decision | None) -> Saved:
+        """Return the run's newest checkpoint that no rollback has given up, or else what it began with."""
         rollbacks = decision.rollbacks if decision else ()
         for id in sorted(checkpoint_ids(self._store), reverse=True):
             is_of_run = id.timeline == timeline_of(rollbacks, id.commit, notice.first_timeline)
@@ -125,7 +126,7 @@ class Progress:
                 return Saved(id.timeline, id.commit, manifest.digest)
         settings = notice.settings
         if not settings.get("checkpoint.resume_manifest"):
-            return None
+            return BEGINNING
         timeline = settings.get("checkpoint.resume_timeline") or 0
         return Saved(timeline, settings["checkpoint.resume_commit"], settings["checkpoint.resume_manifest"])
 

@@ -20,7 +20,7 @@ RETRY_SWITCHES = 10
 
 @dataclass(frozen=True, order=True)
 class Saved:
-    """A sealed checkpoint with which a run can begin. The greater one is the newer one."""
+    """A sealed checkpoint with which a run can begin, or `BEGINNING`. The greater one is the newer one."""
 
     timeline: int
     commit: int
@@ -40,6 +40,10 @@ class Saved:
     """The first sample of each mix of data that the present run has decided."""
     is_return: bool = False
     """Whether the switch to it settles the last of `changes`, with which the trustees send the training here."""
+
+
+BEGINNING = Saved(0, 0)
+"""Stands for a checkpoint until the training has one. Each lab makes its initial weights, so it has no manifest."""
 
 
 @dataclass(frozen=True)
@@ -82,6 +86,8 @@ class Presence:
     has_finished: bool = False
     """Whether the training has ended with this run."""
     way_back: WayBack | None = None
+    is_bound: bool = False
+    """Whether the lab has stored that no other founding may replace that of this run; see `mark_bound`."""
 
 
 @dataclass(frozen=True)
@@ -184,6 +190,8 @@ class SwitchRule:
         self._lost_wait_s = lost_wait_s
         self._retry_at = handed_over_at + RETRY_SWITCHES * switch_s
         self._settled_at = math.inf
+        self._majority_since = math.inf
+        """The time since which another cut has had all its labs, while the run lacks one."""
 
     def handle(self, now: float, roll: Roll) -> list[Effect]:
         """Return what this lab does now."""
@@ -196,13 +204,15 @@ class SwitchRule:
         informed = {lab: one for lab, one in present.items() if one.run == own.run}
         is_closed = any(one.has_closed for lab, one in informed.items() if lab in labs)
         can_go_on = labs <= present.keys() and not is_closed
+        has_majority = not can_go_on and self._fastest(present) is not None
+        self._majority_since = min(self._majority_since, now) if has_majority else math.inf
         if (back := self._way_back(informed, can_go_on=can_go_on)) is not None:
             return self._going_back(now, roll, informed, *back)
         if can_go_on:
             return self._with_all(now, roll, present, informed)
         if now < self._settled_at:
             return []
-        return self._without_some(roll, present, informed, is_closed=is_closed)
+        return self._without_some(now, roll, present, informed, is_closed=is_closed)
 
     def _with_all(
         self, now: float, roll: Roll, present: Mapping[str, Presence], informed: Mapping[str, Presence]
@@ -229,18 +239,19 @@ class SwitchRule:
         return [Start()] if labs <= informed.keys() and not labs.intersection(roll.overdue) else []
 
     def _without_some(
-        self, roll: Roll, present: Mapping[str, Presence], informed: Mapping[str, Presence], *, is_closed: bool
+        self,
+        now: float,
+        roll: Roll,
+        present: Mapping[str, Presence],
+        informed: Mapping[str, Presence],
+        *,
+        is_closed: bool,
     ) -> list[Effect]:
         """The run cannot go on, because a lab is absent or has closed it."""
         own = roll.own
         absent = sorted(self._cuts[roll.cut].labs - present.keys())
         best = self._fastest(present)
         checkpoint = _newest(informed)
-        if checkpoint is None and not is_closed:
-            reason = f"waiting for {names(absent)}, since the first steps need all labs of the first cut"
-            if self._cuts[roll.cut].step_s == math.inf:
-                reason += ". If one of them has been removed, the others have to found another club"
-            return [Wait(reason)]
         if best is None or checkpoint is None or len(present) < self._quorum:
             return [Wait(self._lack(present))]
         unsaved = _unsaved_steps(informed)
@@ -249,6 +260,10 @@ class SwitchRule:
             steps = f"{unsaved:,} {'step' if unsaved == 1 else 'steps'}"
             limit = f"The others go on without it once they have waited {self._lost_wait_s:,.0f} s"
             return [Wait(f"waiting for {names(absent)}, which has {steps} that no checkpoint has. {limit}")]
+        # First jobs that were submitted together start some moments apart. Taking the last one in would cost a switch.
+        is_first = not (checkpoint.commit or unsaved or is_closed or any(one.is_bound for one in informed.values()))
+        if is_first and now < self._majority_since + ABSENT_S + self._switch_s:
+            return []
         if own.is_running:
             return [HandOver(f"the labs go on without {names(absent)}" if absent else "another lab has closed it")]
         if any(one.is_running for one in informed.values()):

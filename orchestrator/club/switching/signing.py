@@ -1,4 +1,4 @@
-"""A lab's signature of the next cut. Each lab derives the entry from the checkpoint's manifest, so they add up."""
+"""A lab's signature of the next cut. Each lab derives the same entry from the checkpoint, so they add up."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from orchestrator.club.switching.carried import steered_start
 from orchestrator.club.switching.progress import RunNotes
 from orchestrator.club.switching.rule import Saved, Switch
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.checkpoints.carried_over import after_skips
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.run_settings import shared_settings_of
 
@@ -67,9 +68,26 @@ def _start_settings(state: ClubState, url: str, saved: Saved) -> dict[str, objec
     """Return the settings with which a run continues a checkpoint of the run of a state, by their keys."""
     notice = state.notice
     config = as_noticed(RunConfig(), notice)
-    manifest = load_manifest(Store.open(url), CheckpointId(saved.timeline, saved.commit))
-    sample = next_sample(manifest, config)
+    sample = 0
+    if saved.manifest:
+        sample = next_sample(load_manifest(Store.open(url), CheckpointId(saved.timeline, saved.commit)), config)
     config = steered_start(config, state.run_settings, saved, sample)
+    if saved.manifest:
+        start = _resumed(config, notice, url, saved)
+    else:
+        first_sample = after_skips(sample, 0, config.steering.history, config.checkpoint)
+        start = replace(config, checkpoint=replace(config.checkpoint, first_sample=first_sample))
+    settings = {key: value for key, value in shared_settings_of(start).items() if key.startswith(OF_A_START)}
+    if notice.parent is not None and notice.parent.manifest == saved.manifest:
+        # The host's notice holds for these, since a version begins its validation and its patience anew.
+        settings.pop("checkpoint.resumed_best", None)
+        settings.pop("checkpoint.held_out", None)
+    if any(first == sample for first, _ in config.steering.history.mixes):  # its other loss would look like a spike
+        settings["checkpoint.resumed_losses"] = []
+    return settings
+
+
+def _resumed(config: RunConfig, notice: Notice, url: str, saved: Saved) -> RunConfig:
     store = replace(config.checkpoint, url="", resume=url, resume_timeline=saved.timeline, resume_commit=saved.commit)
     # This chooses as a founder's site does, which takes the owner's key from its roster.
     with tempfile.TemporaryDirectory() as folder:
@@ -78,11 +96,4 @@ def _start_settings(state: ClubState, url: str, saved: Saved) -> dict[str, objec
         resumed = resolve_checkpoint(replace(config, checkpoint=store, mesh=mesh))
     if resumed.checkpoint.resume_manifest != saved.manifest:
         raise ConfigError(f"this lab has another manifest of step {saved.commit} than the others")
-    settings = {key: value for key, value in shared_settings_of(resumed).items() if key.startswith(OF_A_START)}
-    if notice.parent is not None and notice.parent.manifest == saved.manifest:
-        # The host's notice holds for these, since a version begins its validation and its patience anew.
-        settings.pop("checkpoint.resumed_best", None)
-        settings.pop("checkpoint.held_out", None)
-    if any(first == sample for first, _ in config.steering.history.mixes):  # its other loss would look like a spike
-        settings["checkpoint.resumed_losses"] = []
-    return settings
+    return resumed

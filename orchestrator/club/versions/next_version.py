@@ -216,7 +216,7 @@ class NextVersion:
     def _resumed(self, config: RunConfig, parent: Manifest) -> RunConfig:
         own = config.checkpoint
         start = replace(own, url="", resume=own.url, resume_timeline=parent.id.timeline, resume_commit=parent.id.commit)
-        start = replace(start, resumed_skips=[])
+        start = replace(start, resumed_skips=[], is_restart=False)
         try:
             found = resolve_checkpoint(replace(config, checkpoint=start, mesh=replace(config.mesh, hosted=False)))
         except ConfigError as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from checkpoint.catalog import catalog
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.player import Player
 from tests.integration.switching.story import NewCuts
@@ -24,8 +23,7 @@ def _cut_anew(player: Player, wanted: NewCuts) -> None:
     labs.sort(key=lambda lab: lab.name != wanted.successor)
     trustees = labs[1 : len(player.story.labs) // 2 + 1]
     asking = player.world.machines[labs[0].name]
-    if wanted.without or wanted.successor:  # a lab that was killed before the first checkpoint cannot be left out
-        player.play_until(lambda: asking.state and any(entry.manifest for entry in catalog(asking.store)))
+    player.play_until(lambda: asking.state)
     if wanted.without:
         player.leave(wanted.without)
     cutting = Cutting(player, [*labs, *filter(None, [wanted.newcomer])])

@@ -234,6 +234,8 @@ class Player:
         if self._run is not None:
             self._moments.add("a new run")
             self.met.add("a switch")
+        if spec.checkpoint.is_restart:
+            self.met.add("a switch before the first checkpoint")
         self._run = spec
         self._decision = None
         self._reached(spec.checkpoint.first_commit, is_meant=self._returns.explains_start(spec))
@@ -273,12 +275,8 @@ class Player:
         assert notice is not None
         plan = state.labs if state else notice.labs
         assert plan is not None
-        has_checkpoint = (
-            any(entry.manifest for name in running for entry in catalog(self.world.machines[name].store))
-            if len(running) < len(self.jobs) and self.world.now > self._moved_at + STALL_S / 2
-            else True
-        )
-        cuts = plan.cuts if has_checkpoint and plan.cuts else [notice]
+        may_switch = state is not None or self.story.labs[0].name in running  # the host lets the log begin
+        cuts = plan.cuts if may_switch and plan.cuts else [notice]
         return any({one.name.partition("-")[0] for one in cut.founders} <= running for cut in cuts)
 
     @property

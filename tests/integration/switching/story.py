@@ -111,6 +111,7 @@ class Story:
 
 OCCURRENCES = (
     "a switch",
+    "a switch before the first checkpoint",
     "a cut without the host",
     "a wait of too few labs",
     *(f"a blow at {moment}" for moment in MOMENTS),
@@ -157,7 +158,7 @@ def story_of(seed: int) -> Story:
         story = replace(story, labs=tuple(limited))
     if not change and rng.random() < 0.4:
         story = _with_new_cuts(rng, story)
-    return _with_one_lost_disk(_with_returns(_with_successor(story)))
+    return _with_one_lost_disk(_with_returns(_with_successor(_with_late_lab(story))))
 
 
 def with_nodes(story: Story) -> Story:
@@ -173,6 +174,16 @@ def with_nodes(story: Story) -> Story:
     if (wanted := story.new_cuts) is not None and wanted.newcomer is not None:
         story = replace(story, new_cuts=replace(wanted, newcomer=replace(wanted.newcomer, boxes=rng.choice([1, 2]))))
     return story
+
+
+def _with_late_lab(story: Story) -> Story:
+    """Let the first job of one lab come minutes after the others in a quarter of the stories."""
+    rng = random.Random(f"late lab {story.seed}")
+    if rng.random() >= 0.25:
+        return story
+    late = rng.choice(story.labs)
+    submits_at = round(rng.uniform(100, 200))  # the others give it up about in the middle of that
+    return replace(story, labs=tuple(replace(lab, submits_at=submits_at) if lab is late else lab for lab in story.labs))
 
 
 def _with_successor(story: Story) -> Story:

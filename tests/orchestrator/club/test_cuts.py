@@ -134,11 +134,18 @@ def test_the_log_refuses_what_the_labs_have_not_approved_or_would_exceed_a_share
     switched = changed(state, Intention((SwitchCut(1, json.dumps(start)),)))
     assert switched.notice.founders == cuts[1].founders
 
+    anew = {"checkpoint.is_restart": True, "checkpoint.first_timeline": 4}
+    assert changed(state, Intention((SwitchCut(1, json.dumps(anew)),))).notice.first_commit == 0
+    with pytest.raises(RuleError, match="although that has a checkpoint"):
+        changed(switched, Intention((SwitchCut(1, json.dumps(anew)),)))
+
     greedy = replace(cuts[0], layers_per_stage=(9, 1, 1, 1))
     refusals = {
         "no such cut": SwitchCut(len(cuts), json.dumps(start)),
         "would change settings": SwitchCut(1, json.dumps(start | {"optimizer.lr": 1})),
         "timeline does not follow": SwitchCut(1, json.dumps(start | {"checkpoint.first_timeline": 0})),
+        "names no checkpoint": SwitchCut(1, json.dumps({"checkpoint.first_timeline": 2})),
+        "follow on that of the present run": SwitchCut(1, json.dumps(anew | {"checkpoint.first_timeline": 0})),
         "would have had": CutAnew((greedy,), {}, 0.52, 2, 1.0),
         "cannot be lower": CutAnew(cuts, {}, 0.4, 2, 1.0),
         "has not signed": CutAnew((replace(cuts[0], founding=cuts[1].founding),), {}, 0.52, 2, 1.0),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from itertools import combinations
 from types import SimpleNamespace
@@ -17,6 +16,7 @@ from orchestrator.club.network.asking import Network, OwnPortError
 from orchestrator.club.switching.roll_call import RollCall
 from orchestrator.club.switching.rule import (
     ABSENT_S,
+    BEGINNING,
     SETTLE_S,
     CutSpeed,
     HandOver,
@@ -64,12 +64,24 @@ def test_two_labs_wait():
     assert effects(dict.fromkeys("AB", RESTING)) == [Wait("waiting for C or D, since no cut has only A and B")]
 
 
-def test_labs_without_a_checkpoint_hear_that_a_removed_one_is_not_worth_waiting_for():
-    rule = SwitchRule("A", [replace(CUTS[0], step_s=math.inf), *CUTS[1:]], 2, SWITCH_S, 0.0)
-    roll = Roll(Presence(1), dict.fromkeys("BC", Presence(1)), 0)
-    rule.handle(0.0, roll)
-    (wait,) = rule.handle(SETTLE_S, roll)
-    assert wait.reason.startswith("waiting for D") and "found another club" in wait.reason
+def test_a_majority_begins_once_it_has_given_the_last_lab_the_time_of_a_switch():
+    rule = SwitchRule("A", CUTS, 3, SWITCH_S, LOST_WAIT_S)
+    new = Presence(1, 0, BEGINNING)
+    rule.handle(-1000.0, Roll(new, {"B": new}, 0))
+    roll = Roll(new, dict.fromkeys("BC", new), 0)
+    assert rule.handle(0.0, roll) == rule.handle(ABSENT_S + SWITCH_S - 1, roll) == []
+    assert rule.handle(ABSENT_S + SWITCH_S, roll) == [Switch(WITHOUT_D, BEGINNING, 2, 0)]
+    assert effects({"A": new, "B": new, "C": replace(new, is_bound=True)}) == [Switch(WITHOUT_D, BEGINNING, 2, 0)]
+
+
+def test_steps_before_the_first_checkpoint_are_given_up_only_after_the_wait_and_if_no_lab_knows_one():
+    present = dict.fromkeys("ABC", Presence(1, 10, BEGINNING))
+    (wait,) = effects(present)
+    assert "waiting for D, which has 10 steps that no checkpoint has" in wait.reason
+    assert effects(present | {"C": replace(present["C"], waited_s=LOST_WAIT_S)}) == [
+        Switch(WITHOUT_D, BEGINNING, 2, 10)
+    ]
+    assert effects(present | {"C": RESTING}) == [Switch(WITHOUT_D, SAVED, 2, 0)]
 
 
 def test_unsaved_steps_are_given_up_only_after_the_wait():

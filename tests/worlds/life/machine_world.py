@@ -164,7 +164,7 @@ class MachineWorld(RuntimeWorld):
         if not self.has_reference:
             return RunInvariants(spec, self.reference, self.problems.append, lambda: 0.0)
         opener = cast(SteerableOpener, spec.tokens)
-        if spec.mesh.hands_over and spec.checkpoint.resumed is not None:
+        if spec.mesh.hands_over and (spec.checkpoint.resumed is not None or (spec.checkpoint.is_restart and self.runs)):
             return self._continued_invariants(spec)
         tokens = opener()
         assert tokens is not None

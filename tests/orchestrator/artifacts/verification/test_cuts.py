@@ -47,6 +47,8 @@ class Cuts:
             start["earlier_owners"] = [f"{fingerprint(owner.ca_pem.decode())}:{end}" for owner, end in former]
         if resumed is not None:
             start |= {"resume_timeline": resumed[0], "resume_commit": resumed[1], "resume_manifest": "hash"}
+        elif timeline:
+            start["is_restart"] = True
         changes = {"checkpoint": start, "layout": {"majority_cuts": True}, "serve": {"after_training": False}}
         changes["serve"] |= serve or {}
         settings = {**settings, **{section: settings.get(section, {}) | one for section, one in changes.items()}}
@@ -94,6 +96,16 @@ def test_a_club_without_cuts_continues_a_version_with_the_default_settings_of_se
     config = RunConfig()
     store = replace(config.checkpoint, keepers=2, resume_manifest="ab" * 32, first_timeline=1)
     assert first_era(shared_values(replace(config, checkpoint=store))) == 0
+
+
+@pytest.mark.parametrize("has_first_cut", [False, True])
+def test_a_training_that_a_switch_has_begun_from_the_initial_weights_is_whole(cuts, has_first_cut):
+    if has_first_cut:
+        cuts.write(0, None, range(3))
+    cuts.write(2, None, range(5))
+    training = cuts.training(cuts.write(4, (2, 5), range(5, 8)))
+    assert (training.run.problem, training.steps) == ("", 8)
+    assert training.run.rollbacks == (0,) * has_first_cut
 
 
 def test_steps_that_were_given_up_do_not_stand_in_for_those_of_a_missing_cut(cuts):

@@ -100,8 +100,12 @@ class Founding:
         if self._file.read_bytes() != signed:
             raise self._broken("a repeated command has changed the founding")
         if self._story.changes_founding:
-            self._approved.clear()
-            self._as_host(found=[], set=["optimizer.lr=0.04"])
+            self.found_again("optimizer.lr=0.04")
+
+    def found_again(self, setting: str) -> None:
+        """Let the host change a setting, which no lab has approved then."""
+        self._approved.clear()
+        self._as_host(found=[], set=[setting])
 
     def type_setting(self) -> None:
         """Let the host give a setting to its command. That has to be refused, with the command that can change it."""
