@@ -18,7 +18,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.figures import DAY_S
-from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S, notice_for
+from orchestrator.planning.lab_jobs import SHIPPED_NOTICE_S
 from orchestrator.planning.majority_cuts import MajorityCuts
 from orchestrator.planning.presences import JOB_HOURS
 from orchestrator.planning.queue_gain import hand_over_notice_s, planned_cuts
@@ -85,6 +85,15 @@ class Club:
     def with_max_idle(self, seconds: float) -> Club:
         """Return these labs at centres with another limit on idling."""
         return replace(self, config=replace(self.config, mesh=replace(self.config.mesh, max_idle_s=seconds)))
+
+    def with_switch_times(self, factor: float) -> Club:
+        """Return these labs if saves, fetches and starts took this many times as long, with a notice to match."""
+        scaled = (
+            replace(cut, save_s=factor * cut.save_s, fetch_s=factor * cut.fetch_s, start_s=factor * cut.start_s)
+            for cut in self.cuts.cuts
+        )
+        cuts = replace(self.cuts, cuts=tuple(scaled))
+        return replace(self, cuts=cuts, notice_s=hand_over_notice_s(cuts))
 
     def replayed(self, queues: Mapping[str, Scheduler], seconds: float, best_share: float) -> tuple[float, Outcome]:
         """Return the gain over a lab that has its cards for `best_share` of the time, and loses none of it."""
@@ -184,12 +193,12 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     figures["labs_gain_queues_one_cut"], _ = one_cut.with_drawn_queues()
     figures["labs_gain_queues_killed"], _ = four.with_drawn_queues(killed_share=KILLED_SHARE)
     figures["labs_gain_queues_short_notice"], _ = replace(four, notice_s=SHIPPED_NOTICE_S).with_drawn_queues()
-    at_once = tuple(replace(cut, save_s=0.0, fetch_s=0.0, start_s=0.0) for cut in four.cuts.cuts)
-    free = replace(four, cuts=replace(four.cuts, cuts=at_once), notice_s=notice_for(0.0))
-    figures["labs_gain_queues_free_switch"], _ = free.with_drawn_queues()
+    figures["labs_gain_queues_free_switch"], _ = four.with_switch_times(0).with_drawn_queues()
     others = {f"{name}_gain_queues": Club.of_centres(name) for name in CENTRES}
     for name, club in others.items():
         figures[f"{name}_no_max_idle"], _ = club.with_max_idle(0.0).with_drawn_queues()
+    # As if a centre's four nodes shared one disk. This also slows the link and the start, but no regular save.
+    figures["centres_gain_queues_one_disk"], _ = others["centres_gain_queues"].with_switch_times(4).with_drawn_queues()
     others["six_labs_gain_queues"] = Club.of(folder, 6)
     others["three_labs_gain_queues"] = Club.of(folder, 3)
     others["labs_gain_queues_h100"] = Club.of(folder, 4, "h100")
