@@ -123,5 +123,7 @@ def test_guests_outlive_founders_and_driver_and_roll_back_a_lost_stage_without_a
     wait_for(
         lambda: good(tmp_path / "store")[0].startswith("t0001"), "a checkpoint after the rollback", every=2, of=newcomer
     )
-    assert all(logs[name].read_text().count(f"{name} gives") == 3 for name in ("ada", "cy"))
+    for name in ("ada", "cy"):  # one replica of a stage is enough for that checkpoint, so the other may come later
+        wait_for(lambda name=name: logs[name].read_text().count(f"{name} gives") >= 3, f"{name}'s shares", every=1)
+        assert (text := logs[name].read_text()).count(f"{name} gives") == 3, text
     assert main(["checkpoints", url, "--verify"]) == 0
