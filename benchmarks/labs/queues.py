@@ -12,7 +12,7 @@ from statistics import fmean
 import yaml
 
 from benchmarks.labs.predicted import CASES, LLAMA, outlook_of, planned
-from benchmarks.labs.replay import RESTART_S, Outcome, Replay
+from benchmarks.labs.replay import Outcome, Replay
 from benchmarks.labs.schedulers import DrawnQueue, Scheduler, TracedQueue, read_trace, uneven_month
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -130,11 +130,9 @@ class Club:
         queues = {lab: TracedQueue(own, self.notice_s) for lab, own in periods.items()}
         gain, outcome = self.replayed(queues, seconds, best_share)
         if not outcome.learned:
-            first = self.cuts.cuts[0]
-            minutes = (RESTART_S + first.start_s + first.step_s + self.notice_s) / 60
+            host = next(iter(trace))
             sys.stderr.write(
-                f"Nothing was trained. The first step needs jobs of all {len(first.labs)} labs of the first cut at "
-                f"once, for more than {minutes:.0f} minutes.\n"
+                f"Nothing was trained. The first step needs a majority with the host, {host!r}, at once.\n"
             )
         return gain, outcome
 

@@ -42,7 +42,7 @@ class _Run:
     cut: int
     first_step: int
     step: int
-    checkpoint: rule.Saved | None
+    checkpoint: rule.Saved
     phase: _Phase = _Phase.RESTING
     until: float = math.inf
     """The end of the start, of the step under way, or of the save."""
@@ -104,7 +104,7 @@ class Replay:
     Args:
         config: has the intervals of saving, the idle limit and the wait for a lost lab.
         cuts: of the club. The first one founds it.
-        schedulers: by the names of the labs.
+        schedulers: by the names of the labs, the host first.
         notice_s: how long before its end a job is signalled, unless it is killed.
     """
 
@@ -117,8 +117,11 @@ class Replay:
         self._switch_s = cuts.switch_s
         self._notice_s = notice_s
         self._labs = {name: _Lab(name, queue, queue.submit(0.0)) for name, queue in schedulers.items()}
+        self._host = next(iter(schedulers))
         self._quorum = majority_of(len(schedulers))
-        self._run = _Run(0, 0, 0, 0, None, is_fetched=True)
+        self._run = _Run(0, 0, 0, 0, rule.BEGINNING, is_fetched=True)
+        self._is_bound = False
+        """Whether the host has given up founding the club again, which the first switch needs."""
         self._now = 0.0
         self._changed_at = 0.0
         self._stopped_at: float | None = None
@@ -165,15 +168,13 @@ class Replay:
         for lab in self._labs.values():
             yield lab.silent_until
             yield lab.settled_at
+            if not self._run.step:  # a majority gives the last lab this long
+                yield lab.job.start + RESTART_S + rule.ABSENT_S + self._switch_s
             if lab.word is not None and lab.heard_at < self._now:
                 yield lab.heard_at + rule.ABSENT_S
                 yield lab.heard_at + rule.ABSENT_S + self._switch_s
-        if self._run.phase is _Phase.RESTING and self._run.step > self._checkpoint_step:
+        if self._run.phase is _Phase.RESTING and self._run.step > self._run.checkpoint.commit:
             yield from (since + self._config.layout.lost_lab_wait_s for _, since in self._run.lacks_since.values())
-
-    @property
-    def _checkpoint_step(self) -> int:
-        return self._run.checkpoint.commit if self._run.checkpoint else 0
 
     def _members(self) -> list[_Lab]:
         return [lab for name, lab in self._labs.items() if name in self._cuts[self._run.cut].labs]
@@ -335,7 +336,11 @@ class Replay:
                     self._run.handed_over_at.setdefault(lab.name, self._now)
                     self._hand_over()
                 case rule.Switch():
-                    self._sign(lab, effect)
+                    self._is_bound |= self._run.step > 0 or lab.name == self._host
+                    if self._is_bound:
+                        self._sign(lab, effect)
+                    else:
+                        awaited = self._host
                 case rule.Wait(reason) if self._run.phase is not _Phase.SAVING or not lab.is_running:
                     awaited = reason
                     if self._run.phase is _Phase.RESTING:
@@ -396,6 +401,7 @@ class Replay:
             has_closed=lab.name in run.closed,
             waited_s=now - run.lacks_since.get(lab.name, (step, now))[1],
             seconds_left=lab.job.limit - self._notice_s - now,
+            is_bound=self._is_bound,
         )
         lab.heard_at = now
         return rule.Roll(lab.word, others, run.cut, overdue, silent_s=silent_s)

@@ -114,7 +114,9 @@ def test_a_stray_row_long_before_the_jobs_changes_neither_the_shares_nor_the_gai
     assert club.with_trace(trace)[0] == pytest.approx(club.with_trace(dict.fromkeys("abcd", day))[0])
 
 
-def test_a_trace_in_which_the_labs_never_all_meet_says_why_nothing_trains(capsys):
+@pytest.mark.parametrize(("late", "trains"), [("a", False), ("d", True)])
+def test_a_trace_trains_once_the_host_meets_a_majority_and_says_so_otherwise(late, trains, capsys):
     club = Club(CONFIG, replace(CUTS, shares=dict.fromkeys("abcd", 0.5)), 180.0, 0.0, NOTICE_S)
-    gain, _ = club.with_trace({lab: [(0.0, HOUR_S)] for lab in "abc"} | {"d": [(2.0 * HOUR_S, 3.0 * HOUR_S)]})
-    assert gain == 0 and "needs jobs of all 4 labs of the first cut at once" in capsys.readouterr().err
+    gain, _ = club.with_trace({lab: [(0.0, HOUR_S)] for lab in "abcd"} | {late: [(2.0 * HOUR_S, 3.0 * HOUR_S)]})
+    assert (gain > 0) == trains
+    assert ("a majority with the host, 'a'" in capsys.readouterr().err) != trains

@@ -16,8 +16,11 @@ from actors.shards.storage.state_saver import snapshot_folder
 from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
+from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.stored_state import is_bound
 from orchestrator.club.log.head import stored_head
 from sharding.local_config import LocalConfig
+from tests.releases.conftest import FOLDER
 from tests.releases.labs import (
     APPROVED,
     HASHES,
@@ -52,6 +55,13 @@ def test_each_labs_job_starts_as_approved_and_asks_for_nothing(moment, tmp_path,
         assert (spec.local.data_parallel, spec.local.tensor_parallel) == degrees[home.name]
         assert (spec.train.steps, spec.train.microbatch_size, spec.checkpoint.interval) == (40, 4, 10)
         assert max(snapshot_folder(spec).saved(), default=None) == ((0, STOPPED_AFTER) if moment == TRAINING else None)
+
+
+def test_a_lab_that_has_bound_itself_to_its_founding_stays_bound(tmp_path):
+    folder = site_folder(unpack_labs(APPROVED, tmp_path)[HOST])
+    assert not is_bound(folder, ClubFolder.at(folder).notice)
+    shutil.copy(FOLDER / "bound.notice", folder)
+    assert is_bound(folder, ClubFolder.at(folder).notice)
 
 
 def test_each_lab_has_the_log_a_vote_and_a_key_of_the_whole_checkpoint(homes, monkeypatch):
