@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -27,21 +28,24 @@ from orchestrator.club.job_end import begin_guests_job, fetch_held_mail
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.succession import is_succeeded, own_ticket
 from orchestrator.club.switcher import with_switches
-from orchestrator.club.switching.cuts import approved_plan
+from orchestrator.club.switching.cuts import approved_plan, why_unserved
 from orchestrator.club.switching.stopping import note_first_start
 from orchestrator.club.system import CommandSystem
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.tickets import Ticket
+from orchestrator.environment.output.standard_streams import finish_output
 from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.ending.errors import EXIT_CODES
-from orchestrator.run.joining.background import Waiting
+from orchestrator.run.joining.background import Waiting, start_other
 from orchestrator.run.joining.role import Role
 from orchestrator.run.joining.runner import take_part
 from orchestrator.run.joining.ticket_config import prepare
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.run_settings import flat
+from orchestrator.run.slurm.job import node_count
+from orchestrator.run.slurm.retries import retry_alone
 
 OF_A_MACHINE = (
     *("local.", "limits.", "telemetry.", "model.pretrained", "mesh.proxy", "mesh.contacts"),
@@ -80,6 +84,8 @@ def host(
         return 0
     if is_succeeded(training):
         return _join_successor(training, config, options, given, console, system)
+    if options.serves:
+        _check_servable(training)
     if _has_inherited_training(training, options, system):
         if options.changes_version and not system.is_restarted:
             console.print(_STILL_TRAINING)
@@ -100,6 +106,15 @@ def host(
         return with_switches(command, waiting, config, system, continues=options.continues and not is_restarted)
 
     return _take_part("host", training.folder, config, given, role, console, system)
+
+
+def _check_servable(training: Training) -> None:
+    """The command would otherwise wait for the other labs first, and then for ever."""
+    club = ClubFolder.at(training.folder)
+    if club is None or club.notice.labs is None:
+        return
+    if reason := why_unserved(club.state().labs, training.name):
+        raise ConfigError(reason)
 
 
 def _is_checked_early(training: Training) -> bool:
@@ -191,12 +206,22 @@ def _take_part(
     try:
         if not system.is_restarted:
             own = with_seat_devices(own, folder, given, system.free_memory)
-        return take_part(kind, folder, own, role, console, system)
+        code = take_part(kind, folder, own, role, console, system)
     except (DeviceError, OSError) as error:
         if not system.place.job:
             raise
         console.print(problem(error))
-        return EXIT_CODES["failed"]
+        code = EXIT_CODES["failed"]
+    if code == EXIT_CODES["failed"] and _shares_its_step(folder):
+        finish_output(console)
+        retry_alone(lambda: start_other(sys.argv[1:]), console.print)
+    return code
+
+
+def _shares_its_step(folder: Path) -> bool:
+    """Whether the job's other nodes have commands of their own, which would wait for this one's stage."""
+    club = ClubFolder.at(folder) if node_count() > 1 else None
+    return club is not None and club.notice.labs is not None and not has_one_command(folder)
 
 
 def _has_inherited_training(training: Training, options: HostOptions, system: CommandSystem) -> bool:

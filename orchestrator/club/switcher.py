@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -23,13 +24,14 @@ from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.club.duties import TICK_S, Duties
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.further_boxes import labs_folder, merge_boxes
+from orchestrator.club.folder.lab_seats import job_size_warning
 from orchestrator.club.folder.moved_relay import MovedRelay
 from orchestrator.club.folder.start import printable, take_over_folder
 from orchestrator.club.folder.state_disk import place_state
 from orchestrator.club.folder.stored_state import is_bound, keep_notice, mark_bound, mark_finished, standing_of
 from orchestrator.club.folder.version_results import is_last
 from orchestrator.club.formats.charters import install_succession
-from orchestrator.club.formats.labs import SignedCut
+from orchestrator.club.formats.labs import LabsPlan, SignedCut
 from orchestrator.club.formats.notice import Notice
 from orchestrator.club.job_end import WITNESSES, is_end_in_mail, nothing_left, tell_of_end
 from orchestrator.club.log.head import stored_head
@@ -63,6 +65,7 @@ from orchestrator.run.doctor.greeting import Greeter
 from orchestrator.run.joining.background import Waiting
 from orchestrator.run.joining.clock import logging_failures
 from orchestrator.run.joining.role import NothingToDoError, Role, RunEnded, StartOverError
+from orchestrator.run.slurm.job import node_count
 from orchestrator.telemetry.incidents.incident import all_names, names
 
 OVERDUE_S = 3 * rule.BEAT_S
@@ -85,6 +88,9 @@ def with_switches(role: Role, waiting: Waiting, own: RunConfig, system: System, 
     club = ClubFolder.at(waiting.folder)
     if club is None or club.notice.labs is None:
         return role
+    begins_job = "SLURM_JOB_ID" in os.environ and not (system.is_restarted or system.is_further_node)
+    if begins_job and (warning := job_size_warning(club, node_count())):
+        waiting.console.print(warning)
     if _switches(club) and not _is_further_box(waiting.folder):
         return SwitchingLab(role, waiting, own, system, continues=continues)
     if continues and approved_plan(club) is not None and club.state().charter.host == waiting.folder.name:
@@ -175,6 +181,7 @@ class SwitchingLab:
         """From what and when `cut_speeds` was last computed, and its result."""
         self._rule: tuple[object, rule.SwitchRule, int] | None = None
         """What the rule was made of, the rule, and the number of the present cut."""
+        self._checked_cuts: tuple[SignedCut, ...] | None = None
         self._shown = ""
         self._called: tuple[float, rule.Presence | None] = -math.inf, None
         """When this lab has last called, and what it has said."""
@@ -199,8 +206,7 @@ class SwitchingLab:
         place_state(folder, self._limits.state_dir)
         self._merge_boxes()
         publish_decisions(folder)
-        plan = approved_plan(self._club())
-        self._nodes_for([self._notice, *(plan.cuts if plan else ())])  # the others would switch to such a cut in vain
+        self._check_nodes(approved_plan(self._club()))
         try:
             self._await_start()
         except KeyboardInterrupt:
@@ -267,6 +273,13 @@ class SwitchingLab:
                 self._pause()
             self._waiting.note("")
 
+    def _check_nodes(self, plan: LabsPlan | None) -> None:
+        """The others would switch in vain to a cut that the job's nodes cannot run. Cuts may change while it waits."""
+        cuts = plan.cuts if plan else ()
+        if cuts != self._checked_cuts:
+            self._nodes_for([self._notice, *cuts])
+            self._checked_cuts = cuts
+
     def _nodes_for(self, runs: Sequence[SignedCut | Notice]) -> Sequence[Node]:
         """Return the job's checked nodes, if one of these needs several. Raises ConfigError unless they fit each."""
         needs = [seats for run in runs if (seats := seats_on_nodes(run, self._folder.name))]
@@ -325,7 +338,8 @@ class SwitchingLab:
         club = self._club()
         notice = club.notice
         standing = standing_of(folder, folder / folder.name, notice)
-        if approved_plan(club) is None or standing.is_unconfirmed or standing.is_removed:
+        plan = approved_plan(club)
+        if plan is None or standing.is_unconfirmed or standing.is_removed:
             raise StartOverError
         participant = folder / folder.name
         if standing.charters and standing.charters[-1].authority != (participant / "ca.pem").read_text():
@@ -353,6 +367,7 @@ class SwitchingLab:
         )
         if standing.has_finished or witnesses >= WITNESSES or is_told:
             self._finish()
+        self._check_nodes(plan)
 
     def _has_last_checkpoint(self) -> bool:
         saved = self._presence(self._system.clock.wall()).checkpoint

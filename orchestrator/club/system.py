@@ -25,13 +25,14 @@ from orchestrator.club.network.asking import NETWORK, Network
 from orchestrator.club.network.lobby import LobbyPort
 from orchestrator.club.network.meeting import MeetingPort
 from orchestrator.club.network.port import opened_port
-from orchestrator.club.switching.job_nodes import Node, checked_nodes, is_further_node
+from orchestrator.club.switching.job_nodes import Node, checked_nodes
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.offers import Offer, own_offer
 from orchestrator.run.doctor.greeting import Greeter, greet_all
 from orchestrator.run.doctor.path import measure_speed
 from orchestrator.run.ending.interrupts import INTERRUPTED
 from orchestrator.run.joining.system import JoiningSystem, RunningSystem
+from orchestrator.run.slurm.job import node_number
 from orchestrator.run.slurm.time_limit import TimeLimit
 from sharding.local_config import LocalConfig
 
@@ -88,7 +89,7 @@ class System(JoiningSystem):
     @property
     def is_further_node(self) -> bool:
         """Whether the command runs on another node of a job than the first."""
-        return is_further_node()
+        return node_number() > 0
 
     @property
     def is_interrupted(self) -> bool:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from orchestrator.club.switching.cuts import labs_of
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.story import FOUR, Story, Strike
 from tests.integration.test_switching import ALL, playing, trained_by
@@ -57,3 +58,23 @@ def test_the_host_and_another_lab_get_further_nodes_when_the_training_is_cut_ane
             cutting.consent(lab, request)
     assert [len(hosts_in_last_run(player, lab.name)) for lab in UNEQUAL] == [2, 3, 0, 0]
     assert set(player.commits.values()) == {1}
+
+
+def test_a_new_lab_checks_its_nodes_before_the_others_switch_to_a_cut_with_it(monkeypatch):
+    hill = replace(WEST, name="hill", boxes=2)
+    runs_at_checks = []
+    with playing(Story(44, steps=40)) as player:
+        world = player.world
+        job_nodes = world.system.job_nodes
+
+        def noted(local):
+            runs_at_checks.append(labs_of(world.current.state.notice))
+            return job_nodes(local)
+
+        monkeypatch.setattr(world.system, "job_nodes", noted)
+        player.play_until(lambda: player.step >= 12)
+        cutting = Cutting(player, (*FOUR, hill))
+        request = cutting.ask("layout.max_model_share=0.85")
+        for lab in FOUR[1:3]:
+            cutting.consent(lab, request)
+    assert runs_at_checks[0] == ALL and "hill" in runs_at_checks[-1]

@@ -38,6 +38,10 @@ def extend(commands: Commands) -> None:
     )
 
 
+class _OnSpareNode(JoinRequest):
+    """The job has more nodes than its lab needs. Its first node says so, and this one must not take another's seat."""
+
+
 class _Membership(JoinPart):
     def prepare_only(self, options: argparse.Namespace, console: Console) -> int | None:
         if not (options.approve or options.code or options.sites):
@@ -54,14 +58,19 @@ class _Membership(JoinPart):
 
         if request.text and not joined_folders(request.text):
             return request
+        from orchestrator.club.folder.lab_seats import is_spare_node
         from orchestrator.club.folder.remembered import hosting_labs_folder, remembered_join
 
+        if is_spare_node(request.text):
+            return _OnSpareNode(**vars(request))
         if (folder := hosting_labs_folder(request.text)) is not None:
             return _AsHost(**vars(request), folder=folder)
         text, settings = remembered_join(request.text, request.settings)
         return dataclasses.replace(request, text=text, settings=settings)
 
     def join_without_ticket(self, request: JoinRequest, console: Console) -> int | None:
+        if isinstance(request, _OnSpareNode):
+            return 0
         if not isinstance(request, _AsHost):
             return None
         from orchestrator.club.operate.host_arguments import arguments_in

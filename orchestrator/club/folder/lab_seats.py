@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +23,7 @@ from orchestrator.planning.offers import Cut, DeclaredOffer, Offer, are_labs
 from orchestrator.planning.text.labs import gain_lines
 from orchestrator.run.local.join_lock import running_join, why_waiting
 from orchestrator.run.slurm.idle_watch import IdleState
+from orchestrator.run.slurm.job import node_number
 from sharding.local_config import LocalConfig
 from sharding.plan.tensor_split import check_tensor_parallel
 
@@ -138,8 +138,7 @@ def with_seat_devices(
     club = ClubFolder.at(folder)
     if club is None or club.notice.labs is None:
         return own
-    head = stored_head(folder)
-    plan = (head.state.labs if head is not None else None) or club.notice.labs
+    plan = _newest_plan(folder, club.notice.labs)
     all_seats = (plan.seats, *(cut.seats for cut in plan.cuts))
     seats = [seats[folder.name] for seats in all_seats if folder.name in seats]
     if not seats and (folder / AWAITS_CUTS).exists():  # its seats come while its job runs
@@ -164,6 +163,43 @@ def with_seat_devices(
     threads = max(1, own.local.threads * own.local.world_size // cards)
     local = replace(own.local, tensor_parallel=1, data_parallel=cards, offload=offload, threads=threads)
     return replace(own, local=local)
+
+
+def _newest_plan(folder: Path, noticed: LabsPlan) -> LabsPlan:
+    head = stored_head(folder)
+    return (head.state.labs if head is not None else None) or noticed
+
+
+def job_size_warning(club: ClubFolder, nodes: int) -> str:
+    """Return what is wrong with a job of this many nodes, if anything. With cuts, `placement` refuses too few."""
+    assert club.notice.labs is not None
+    lab = labs_folder(club.folder).name
+    plan = _newest_plan(club.folder, club.notice.labs)
+    needed = max(map(len, plan.nodes_of(lab)))
+    if 0 < needed < nodes:
+        return f"This job has {nodes} nodes, but {lab} has stages on only {needed}, so --nodes={needed} is enough."
+    if nodes < needed and not plan.cuts:
+        return (
+            f"This job has {nodes} of the {needed} nodes on which {lab} has stages. Unless another job has the rest, "
+            f"submit it with --nodes={needed}."
+        )
+    return ""
+
+
+def is_spare_node(run_id: str) -> bool:
+    """Whether this node of a job comes after those on which its lab has stages. Raises ValueError, OSError."""
+    folders = joined_folders(run_id) if node_number() else []
+    if len(set(map(labs_folder, folders))) != 1:
+        return False
+    stages = 0
+    for folder in folders:
+        club = ClubFolder.at(folder)
+        if club is None and (folder / DECLARED_BOX).exists():  # the founding has left this box out
+            continue
+        if club is None or club.notice.labs is None or folder.name not in club.notice.labs.seats:
+            return False  # a machine that has come later may run here
+        stages = max(stages, len(own_plans(club.notice.labs.seats, labs_folder(folder).name)))
+    return 0 < stages <= node_number()
 
 
 def _has_several_nodes(seats: Mapping[str, SeatPlan], lab: str) -> bool:
@@ -266,7 +302,6 @@ def free_seat(folders: Sequence[Path], measure: Callable[[], FreeMemory] = free_
 
     # The nodes of one job start at the same moment, so each begins to look at another place.
     ordered = list(seats)
-    node = os.environ.get("SLURM_NODEID", "")
-    first = int(node) % len(ordered) if node.isdecimal() else 0
+    first = node_number() % len(ordered)
     ordered = ordered[first:] + ordered[:first]
     return max(ordered, key=lambda folder: (running_join(folder) is None, *suits(seats[folder])))

@@ -49,11 +49,6 @@ _NODES = TypeAdapter(list[Node])
 _LOCAL = TypeAdapter(LocalConfig)
 
 
-def is_further_node() -> bool:
-    """Whether this process is a job's task on another node than the first."""
-    return os.environ.get("SLURM_NODEID", "0") != "0"
-
-
 def checked_nodes(local: LocalConfig) -> list[Node]:
     """Return this job's nodes, this one first; none outside of Slurm. The others try their GPUs once in each job.
 

@@ -89,6 +89,12 @@ def node_count() -> int:
     return int(os.environ.get("SLURM_JOB_NUM_NODES", "1"))
 
 
+def node_number() -> int:
+    """Return the number of this task's node among those of its job. It is 0 on the first, and outside of a job."""
+    number = os.environ.get("SLURM_NODEID", "")
+    return int(number) if number.isdecimal() else 0
+
+
 def node_name() -> str:
     """Return Slurm's name of this node; empty in the shell that `salloc` has started on a login node."""
     return os.environ.get("SLURMD_NODENAME", "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 
@@ -16,6 +17,8 @@ PAUSE_S = 15.0
 """The time that the failed processes have to give their GPUs and ports back."""
 MAX_FAILED_ATTEMPTS = 5
 """After this many in a row, the cause is hardly a node, and the job is held."""
+_TRY = "TESSERA_TASK_TRY"
+"""The variable in which a task that starts itself again finds the number of its try."""
 _REFUSED = 2
 """The exit code for a user's mistake, which another try would only repeat."""
 
@@ -31,14 +34,33 @@ def with_retries(take_seats: Callable[[], int], notify: Callable[[str], None]) -
         code = take_seats()
         if code in (EXIT_CODES["finished"], EXIT_CODES["stopped"], _REFUSED) or INTERRUPTED.is_set():
             return code
-        if number < TRIES:
-            notify(f"The command has failed with code {code}. Try {number + 1} of {TRIES} follows in {PAUSE_S:.0f} s.")
-            time.sleep(PAUSE_S)
+        _pause_or_requeue(number, code, notify)
+    return code
+
+
+def retry_alone(start_again: Callable[[], None], notify: Callable[[str], None]) -> None:
+    """Do the same for one failed task. `with_retries` would hear of it only when all tasks of its step have ended.
+
+    `start_again` replaces this process. This returns only if no further try follows.
+    """
+    if INTERRUPTED.is_set():
+        return
+    number = int(os.environ.get(_TRY, "1"))
+    _pause_or_requeue(number, EXIT_CODES["failed"], notify)
+    if number < TRIES:
+        os.environ[_TRY] = str(number + 1)
+        start_again()
+
+
+def _pause_or_requeue(number: int, code: int, notify: Callable[[str], None]) -> None:
+    if number < TRIES:
+        notify(f"The command has failed with code {code}. Try {number + 1} of {TRIES} follows in {PAUSE_S:.0f} s.")
+        time.sleep(PAUSE_S)
+        return
     try:
         _requeue_failed(notify)
     except SlurmError as error:
         notify(f"The job is not requeued. {str(error).rstrip('.')}. To continue, submit the same line again.")
-    return code
 
 
 def _requeue_failed(notify: Callable[[str], None]) -> None:

@@ -9,15 +9,18 @@ from types import SimpleNamespace
 import pytest
 
 from actors.shards.memory_fit import FreeMemory
-from orchestrator.club import driver_features
+from orchestrator.club import driver_features, runner
 from orchestrator.club.folder.further_boxes import AWAITS_CUTS
 from orchestrator.club.folder.lab_seats import with_seat_devices
 from orchestrator.club.formats.labs import SeatPlan
+from orchestrator.club.guest import GuestCommand
 from orchestrator.club.switching import job_nodes
 from orchestrator.club.switching.job_nodes import Node, checked_nodes, placement
+from orchestrator.club.system import System
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.machines.box import Degrees
 from orchestrator.run.doctor.device_proof import DeviceError
+from orchestrator.run.slurm import retries
 from sharding.devices import NO_DIRECT_TRANSFERS
 from sharding.local_config import LocalConfig
 from tests.orchestrator.club.labs import CPU, FOUNDING, write_plans
@@ -150,6 +153,59 @@ def test_a_lab_that_declares_fewer_nodes_than_the_host_has_listed_is_told(labs):
     sites = labs.mail / "sites.yml"
     sites.write_text(sites.read_text().replace(f"{CPU}, ", "", 1))
     assert "The participants file of A lists 3." in labs.declare("B")
+
+
+@pytest.mark.slow
+def test_a_club_whose_cuts_all_have_further_stages_refuses_to_serve_at_once(labs):
+    half = "{device: cpu, tflops: 0.00005, cores: 6}"
+    assert "sbatch --nodes=2 --cpus-per-task=6 my-runs" in labs.found(FOUR | {"A": (half, half)}, *CUTS)
+    assert "cannot serve its model" in labs.run("A", "host", "--serve", "1", code=2)
+
+
+@pytest.fixture
+def with_one_cut(labs, monkeypatch):
+    """Lab B has two nodes, each with a command of its own. Return a function that runs one of them in a job."""
+    labs.found({"A": (CPU,), "B": (CPU, CPU)})
+    monkeypatch.setattr(os, "environ", os.environ | {"SLURM_JOB_ID": "7"})
+
+    def task(number, nodes, code):
+        os.environ.update(SLURM_NODEID=str(number), SLURM_JOB_NUM_NODES=str(nodes))
+        return labs.run("B", "join", code=code)
+
+    return task
+
+
+@pytest.mark.slow
+def test_a_job_of_another_size_is_told_once_and_its_spare_node_takes_no_seat(with_one_cut, monkeypatch):
+    def site(command):
+        raise ConfigError(f"It has the seat {command.ticket.name}.")
+
+    monkeypatch.setattr(GuestCommand, "site", site)
+    assert "has 1 of the 2 nodes on which B has stages" in with_one_cut(0, 1, code=2)
+    assert "--nodes" not in with_one_cut(0, 2, code=2)
+    assert "--nodes=2 is enough" in with_one_cut(0, 3, code=2)
+    second = with_one_cut(1, 3, code=2)
+    assert "the seat B-2" in second and "--nodes" not in second
+    assert with_one_cut(2, 3, code=0) == ""
+
+
+@pytest.mark.slow
+def test_with_one_cut_a_faulty_node_tries_again_and_requeues_although_the_others_still_run(with_one_cut, monkeypatch):
+    def check_machine(*_, **__):
+        raise DeviceError("Its GPU computes wrongly.")
+
+    done = []
+    monkeypatch.setattr(System, "check_machine", check_machine)
+    monkeypatch.setattr(runner, "start_other", lambda arguments: done.append("again"))
+    monkeypatch.setattr(retries, "PAUSE_S", 0.0)
+    monkeypatch.setattr(retries, "job_fields", lambda: {"JobId": "7"})
+    monkeypatch.setattr(retries, "is_running", lambda: True)
+    monkeypatch.setattr(retries, "requeue", lambda name, hold: done.append(f"requeue {name}"))
+    with_one_cut(0, 1, code=1)
+    assert not done, "the job's script repeats a step that has ended"
+    for _ in range(retries.TRIES):
+        assert "computes wrongly" in with_one_cut(1, 2, code=1)
+    assert done == ["again", "again", "requeue 7"]
 
 
 def test_a_new_lab_tries_all_its_gpus_before_it_knows_its_seats(labs):
