@@ -385,11 +385,10 @@ class SwitchingLab:
     def _wait(self, effects: list[rule.Effect]) -> None:
         if effects and self._has_last_checkpoint():  # only the closing step is left, which changes no weight
             self._finish()
-        reason = ""
+        has_log = stored_head(self._folder) is not None
+        reason = "" if has_log else self._begin_log(is_needed=any(isinstance(one, rule.Switch) for one in effects))
         for effect in effects:
-            if isinstance(effect, rule.Switch) and stored_head(self._folder) is None:
-                reason = self._begin_log()
-            elif isinstance(effect, rule.Switch):
+            if isinstance(effect, rule.Switch) and has_log:
                 self._try_to_sign(effect)
             elif isinstance(effect, rule.Wait):
                 reason = effect.reason
@@ -422,8 +421,8 @@ class SwitchingLab:
         if (self._folder / LEAVE).exists():
             raise KeyboardInterrupt
 
-    def _begin_log(self) -> str:
-        """Bind this lab to the founding, and return what it has to wait for; an empty text if nothing.
+    def _begin_log(self, *, is_needed: bool) -> str:
+        """Bind this lab to the founding if any lab needs a switch. Return what it waits for, or an empty text.
 
         The host does so first. It may found the club again until then, and would not know that the others have begun.
         """
@@ -433,6 +432,8 @@ class SwitchingLab:
             return ""
         others = self._calls.present(self._system.clock.wall())
         is_settled = any(other.is_bound and other.run == notice.number for other in others.values())
+        if not (is_needed or is_settled):
+            return ""
         if is_settled or folder.name == notice.host or standing_of(folder, folder / folder.name, notice).has_history:
             mark_bound(folder, notice)
         elif notice.host not in others:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from dataclasses import replace
 
 import pytest
 
@@ -18,8 +19,10 @@ from orchestrator.artifacts.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder
+from orchestrator.club.folder.stored_state import is_unconfirmed
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.switching.cuts import approved_plan, labs_of, with_own_seats
+from orchestrator.club.switching.progress import Progress
 from orchestrator.run.participants.site_tickets import site_specs
 from orchestrator.run.preparation.resolve import resolve_config
 from tests.releases.labs import HOST, LABS, job_config, log_in, site_folder
@@ -152,3 +155,25 @@ def test_two_trustees_open_a_checkpoint_that_continues_with_the_releases_losses(
         place = (url, checkpoint.timeline, checkpoint.commit)
         load_checkpoint(engine, place, number, len(engines), reads=True, keys=keys)
     check_continuation(engines, specs[0], checkpoint.commit)
+
+
+def test_a_switch_needs_no_new_approval_unless_a_setting_differs_that_no_switch_changes(homes, monkeypatch):
+    log_in(homes["south"], monkeypatch)
+    site = site_folder(homes["south"])
+    notice = stored_head(site).state.notice
+    assert not is_unconfirmed(site, notice)
+    for key in ("layout.lost_lab_wait_s", "checkpoint.interval"):
+        assert is_unconfirmed(site, replace(notice, settings=notice.settings | {key: 7777}))
+
+
+def test_a_lab_whose_disk_is_purged_in_the_first_cut_does_not_offer_the_initial_weights(homes, monkeypatch):
+    log_in(homes["east"], monkeypatch)
+    site = site_folder(homes["east"])
+    notice = stored_head(site).state.notice
+    assert Progress(site).presence(notice, 0.0, is_running=False).checkpoint.commit == SWITCHED_AFTER
+    shutil.rmtree(site / KEPT)
+    # The release's checkpoint has followed the last decision. Any further one would have named it.
+    vote = AcceptorFile(site / "east" / "vote", "labs").read()
+    named = replace(vote.decision, newest_checkpoint=(0, SWITCHED_AFTER))
+    monkeypatch.setattr(Progress, "_newest_vote", lambda *given: named)
+    assert Progress(site).presence(notice, 0.0, is_running=False).checkpoint is None

@@ -13,7 +13,7 @@ from typing import Any
 
 from checkpoint.sealing.charter import short_code
 from orchestrator.club.formats.charters import founding_lines
-from orchestrator.club.formats.notice import Notice
+from orchestrator.club.formats.notice import OF_A_START, Notice
 from orchestrator.migrations.notices import has_code_of_charter
 from orchestrator.migrations.stored_settings import completed, omitted
 
@@ -30,8 +30,13 @@ _KEPT_BY_A_CONTINUATION = (
     *(_CORPUS, _SAMPLES, "optimizer.", "averaging.", "codec."),
     *(f"train.{name}" for name in ("seq_len", "seed", "objective", "z_loss", "dpo_beta", "loss", "loss_options")),
 )
-_OF_ONE_CUT = (_FOUNDERS, "layout.", "checkpoint.", "serve.")
-"""The beginnings of the keys that a switch may change. The layers of all cuts are among the other terms."""
+_OF_ONE_CUT = (
+    *(_FOUNDERS, *OF_A_START),
+    *(f"layout.{name}" for name in ("stages", "layers_per_stage", "majority_cuts", "max_model_share")),
+    *(f"checkpoint.{name}" for name in ("threshold", "keepers", "earlier_owners", "admission")),
+    *(f"serve.{name}" for name in ("published", "versions", "while_training")),
+)
+"""The beginnings of the keys that the log may change. The layers of all cuts are among the other terms."""
 _OF_ITS_LENGTH = ("optimizer.schedule_start", "optimizer.decay_start", "codec.calibration_steps")
 _SHOWN = {
     "Model": (
@@ -76,9 +81,11 @@ def unapproved_keys(approved: Terms, notice: Notice) -> list[str]:
     keys = sorted(key for key in {*terms, *approved} if terms.get(key) != approved.get(key))
     if notice.version == 1:
         return keys
-    if notice.is_first and _CUTS in terms:  # a majority may have begun without a lab that knows an earlier founding
-        has_same_founders = approved.get(_FOUNDERS, [])[:1] == terms[_FOUNDERS][:1]
-        return [key for key in keys if not key.startswith(_OF_ONE_CUT) or (key == _FOUNDERS and not has_same_founders)]
+    if _CUTS in terms:  # a majority may have begun without a lab that knows an earlier founding
+        if approved.get(_FOUNDERS, [])[:1] != terms[_FOUNDERS][:1]:
+            return keys
+        if notice.is_first:
+            return [key for key in keys if not key.startswith(_OF_ONE_CUT)]
     follows = terms.get("train.auto_warmup") or terms.get("optimizer.schedule") == "constant"
     free = (*_OF_ITS_LENGTH, *["optimizer.warmup_steps"] * bool(follows))
     return [key for key in keys if key.startswith(_KEPT_BY_A_CONTINUATION) and key not in free]

@@ -70,6 +70,10 @@ class Ending:
         return json.dumps({**json.loads(signed), "ending": asdict(self)}, indent=1).encode()
 
 
+OF_A_START = tuple(f"checkpoint.{name}" for name in ("resume_", "resumed_", "first_", "held_out", "is_restart"))
+"""The beginnings of the keys of the only settings that a switch may name."""
+
+
 @dataclass(frozen=True)
 class CutStart:
     """What the log adds to the notice of a training, to make that of a later run with another of its cuts."""

@@ -18,11 +18,10 @@ from orchestrator.club.folder.remembered import remembered_guest
 from orchestrator.club.folder.stored_state import keep_notice
 from orchestrator.club.formats.approval import training_lines
 from orchestrator.club.formats.approval_files import mark_approved
-from orchestrator.club.formats.notice import Notice
+from orchestrator.club.formats.notice import OF_A_START, Notice
 from orchestrator.club.log.changes import AddTrustee, Intention
 from orchestrator.club.log.head import FILE, Head, proven_head, stored_head
 from orchestrator.club.log.rules import changed
-from orchestrator.club.log.switch_rules import OF_A_START
 from orchestrator.club.people.governance import request_lines
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.tickets import Ticket

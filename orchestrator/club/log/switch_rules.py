@@ -18,15 +18,13 @@ from orchestrator.artifacts.trustee.members import FURTHER_MACHINE
 from orchestrator.artifacts.trustee.stored_runs import endorsement_text
 from orchestrator.club.formats.charters import charter_settings
 from orchestrator.club.formats.labs import LabsPlan, SignedCut
-from orchestrator.club.formats.notice import CutStart, Notice
+from orchestrator.club.formats.notice import OF_A_START, CutStart, Notice
 from orchestrator.club.log.changes import CutAnew, SignCuts, SwitchCut
 from orchestrator.club.log.run_rules import commit_of
 from orchestrator.club.log.state import ClubState, signed_notice
 from orchestrator.config.roster import voters_of
 from orchestrator.telemetry.ledger.genesis import fingerprint
 
-OF_A_START = tuple(f"checkpoint.{name}" for name in ("resume_", "resumed_", "first_", "held_out", "is_restart"))
-"""The beginnings of the keys of the only settings that a switch may name."""
 UNSIGNED = "The new host has not signed the cuts that are approved now. It repeats `tessera host --take-over`."
 MAX_BRANCHES = 32
 """What older ones have given up has long been deleted."""

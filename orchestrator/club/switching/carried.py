@@ -18,9 +18,9 @@ from orchestrator.run.checkpoints.carried_over import after_skips
 from sharding.plan.steering import MIX, Change
 
 
-def with_steering(saved: Saved, decision: Decision | None, notice: Notice) -> Saved:
+def with_steering(saved: Saved | None, decision: Decision | None, notice: Notice) -> Saved | None:
     """Return a checkpoint with what the present run has decided up to its newest decision."""
-    if decision is None:
+    if saved is None or decision is None:
         return saved
     decided_at = tuple(change.step + change.moved for change in decision.changes if change.signature)
     skips = {number: change for number, change in enumerate(decision.changes) if change.skipped}

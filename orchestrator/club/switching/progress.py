@@ -117,8 +117,11 @@ class Progress:
                     found += [vote.decision, *([vote.accepted.decision] if vote.accepted else [])]
         return max(found, key=lambda decision: decision.slot, default=None)
 
-    def _newest_checkpoint(self, notice: Notice, decision: Decision | None) -> Saved:
-        """Return the run's newest checkpoint that no rollback has given up, or else what it began with."""
+    def _newest_checkpoint(self, notice: Notice, decision: Decision | None) -> Saved | None:
+        """Return the run's newest checkpoint that no rollback has given up, or else what it began with.
+
+        That is None in place of the initial weights if the lab knows of a checkpoint, since nobody could return to it.
+        """
         rollbacks = decision.rollbacks if decision else ()
         for id in sorted(checkpoint_ids(self._store), reverse=True):
             is_of_run = id.timeline == timeline_of(rollbacks, id.commit, notice.first_timeline)
@@ -126,7 +129,7 @@ class Progress:
                 return Saved(id.timeline, id.commit, manifest.digest)
         settings = notice.settings
         if not settings.get("checkpoint.resume_manifest"):
-            return BEGINNING
+            return None if decision is not None and decision.newest_checkpoint[1] > 0 else BEGINNING
         timeline = settings.get("checkpoint.resume_timeline") or 0
         return Saved(timeline, settings["checkpoint.resume_commit"], settings["checkpoint.resume_manifest"])
 

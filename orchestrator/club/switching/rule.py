@@ -252,8 +252,10 @@ class SwitchRule:
         absent = sorted(self._cuts[roll.cut].labs - present.keys())
         best = self._fastest(present)
         checkpoint = _newest(informed)
-        if best is None or checkpoint is None or len(present) < self._quorum:
+        if best is None or len(present) < self._quorum:
             return [Wait(self._lack(present))]
+        if checkpoint is None:
+            return [Wait(f"waiting for {names(absent) or 'the other labs'}, since no present lab has the checkpoint")]
         unsaved = _unsaved_steps(informed)
         left_s = self._lost_wait_s - _waited_s(informed)
         if unsaved and left_s > 0 and not is_closed:
@@ -264,6 +266,8 @@ class SwitchRule:
         is_first = not (checkpoint.commit or unsaved or is_closed or any(one.is_bound for one in informed.values()))
         if is_first and now < self._majority_since + ABSENT_S + self._switch_s:
             return []
+        if is_first and not self._cuts[best].labs <= informed.keys():
+            return []  # they have yet to approve this founding, and the host could not replace it afterwards
         if own.is_running:
             return [HandOver(f"the labs go on without {names(absent)}" if absent else "another lab has closed it")]
         if any(one.is_running for one in informed.values()):
@@ -358,8 +362,8 @@ def _newest(informed: Mapping[str, Presence]) -> Saved | None:
     """Return the newest checkpoint. A lab that has missed a rollback may name one that the run has given up."""
     timeline = max(one.timeline for one in informed.values())
     named = [one.checkpoint for one in informed.values() if one.checkpoint and one.timeline == timeline]
-    if not named:
-        return None
+    if not named or (not max(named).manifest and not all(one.checkpoint for one in informed.values())):
+        return None  # a lab knows of one that none of them has
     if named.count(named[0]) == len(named):
         return named[0]
     newest = max(named)

@@ -14,12 +14,11 @@ from orchestrator.artifacts.saved.changed_settings import next_sample
 from orchestrator.artifacts.trustee.key_folder import local_keys
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.settings import as_noticed
-from orchestrator.club.formats.notice import Notice, write_founders
+from orchestrator.club.formats.notice import OF_A_START, Notice, write_founders
 from orchestrator.club.log.changes import Intention, SwitchCut, Word
 from orchestrator.club.log.club_log import ClubLog
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.log.state import ClubState
-from orchestrator.club.log.switch_rules import OF_A_START
 from orchestrator.club.log.voter_file import VoterFile
 from orchestrator.club.switching.carried import steered_start
 from orchestrator.club.switching.progress import RunNotes

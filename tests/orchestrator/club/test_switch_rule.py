@@ -84,6 +84,21 @@ def test_steps_before_the_first_checkpoint_are_given_up_only_after_the_wait_and_
     assert effects(present | {"C": RESTING}) == [Switch(WITHOUT_D, SAVED, 2, 0)]
 
 
+def test_no_majority_begins_again_while_a_lab_knows_of_a_checkpoint_that_it_has_lost():
+    present = dict.fromkeys("AB", Presence(1, 0, BEGINNING, is_bound=True))
+    purged = Presence(1, 5000, None, waited_s=LOST_WAIT_S)
+    assert effects(present | {"C": purged}) == [Wait("waiting for D, since no present lab has the checkpoint")]
+    assert effects(present | {"B": RESTING, "C": purged}) == [Switch(WITHOUT_D, SAVED, 2, 4990)]
+
+
+def test_the_host_does_not_begin_with_labs_that_know_only_an_earlier_founding():
+    rule = SwitchRule("A", CUTS, 3, SWITCH_S, LOST_WAIT_S)
+    new = Presence(2, 0, BEGINNING)
+    roll = Roll(new, {"B": new, "C": replace(new, run=1)}, 0)
+    assert rule.handle(0.0, roll) == rule.handle(1000.0, roll) == []
+    assert rule.handle(1001.0, Roll(new, dict.fromkeys("BC", new), 0)) == [Switch(WITHOUT_D, BEGINNING, 2, 0)]
+
+
 def test_unsaved_steps_are_given_up_only_after_the_wait():
     present = dict.fromkeys("ABC", replace(RESTING, step=14, waited_s=LOST_WAIT_S - 1))
     (wait,) = effects(present)
