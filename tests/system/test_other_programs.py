@@ -11,6 +11,7 @@ import os
 import shutil
 import subprocess
 import sys
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -187,11 +188,12 @@ def test_llama_cpp_continues_a_new_model_of_the_shipped_recipe_as_transformers_d
 
     def ask(route, **body):
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with (
-            contextlib.suppress(OSError),
-            direct.open(f"http://127.0.0.1:{port}/{route}", json.dumps(body).encode()) as reply,
-        ):
-            return json.load(reply)["tokens"]
+        with contextlib.suppress(OSError):
+            try:
+                with direct.open(f"http://127.0.0.1:{port}/{route}", json.dumps(body).encode()) as reply:
+                    return json.load(reply)["tokens"]
+            except urllib.error.HTTPError as loading:
+                loading.close()
 
     text = "The baker hides"
     ids = transformers.AutoTokenizer.from_pretrained("out")(text).input_ids

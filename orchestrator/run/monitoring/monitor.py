@@ -72,6 +72,8 @@ class PolledParticipant:
     """Whether its process has begun to stop with a last checkpoint."""
     is_dead: bool = False
     """Whether Ray has said that it does not start it again, so that waiting for it would be in vain."""
+    may_be_back: bool = False
+    """Whether only one poll has failed. Ray says so seconds late, so a new process may have news already."""
     last_commit: tuple[int, int] = (0, 0)
     """Era and commit of the newest record that was received."""
     answer: PollAnswer | None = None
@@ -204,7 +206,8 @@ class RunMonitor:
             phases.discard("starting")
         saves = any(one.is_stopping and one.phase not in (*ENDED, *ABSENT) for one in self._polled)
         grace_s = self._save_grace_s if saves else END_GRACE_S
-        if phases <= {*ENDED, *ABSENT} or time.monotonic() - self._ended_at > grace_s:
+        have_all_told = phases <= {*ENDED, *ABSENT} and not any(one.may_be_back for one in self._polled)
+        if have_all_told or time.monotonic() - self._ended_at > grace_s:
             self._forward_commits(skip_gaps=True)
             return True
         return False
@@ -306,6 +309,7 @@ class RunMonitor:
         participant.owes_since = None
         participant.end_reason = answer.failure or participant.end_reason
         participant.is_dead = False
+        participant.may_be_back = False
         self._order.add(answer.records)
         if answer.records:
             participant.last_commit = (answer.records[-1].era, answer.records[-1].commit)
@@ -328,6 +332,7 @@ class RunMonitor:
 
     def _mark_lost(self, participant: PolledParticipant, reason: str, *, died: bool = False) -> None:
         participant.is_stopping &= not died
+        participant.may_be_back = died and not participant.is_dead and participant.phase not in (*ENDED, *ABSENT)
         if participant.phase not in ABSENT:
             participant.phase = "lost"
             name = participant.launched.spec.name

@@ -168,6 +168,14 @@ def test_commits_are_forwarded_once_and_in_order(watch: Watch) -> None:
     assert (outcome, telemetry.steps, telemetry.events) == ("finished", [0, 1, 2, 3, 4, 5], [])
 
 
+def test_a_participant_whose_death_is_told_at_the_end_is_asked_again_for_what_its_new_process_knows(watch: Watch):
+    def restarted(now: float, step: int) -> PollAnswer | None:
+        return None if now < 11 else DIED if now < 11.25 else answered("finished", RECORDS[step:])
+
+    outcome, telemetry = watch(finishing(last=5), restarted)
+    assert (outcome, telemetry.steps) == ("finished", [0, 1, 2, 3, 4, 5])
+
+
 def test_a_commit_that_no_participant_can_report_is_skipped(
     watch: Watch,
 ) -> None:
