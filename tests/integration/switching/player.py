@@ -67,6 +67,8 @@ class Player:
         self._decision: Decision | None = None
         """The newest one of the newest run."""
         self._returns = Returns(world, story, self.met, self.strike)
+        self._hands_over = story.has_cuts
+        """Until the jobs have started with cuts, a notice brings only a snapshot, which no other lab can load."""
         self._may_lose = False
         self._moved_at = 0.0
         self._running: set[str] = set()
@@ -191,7 +193,7 @@ class Player:
             self.met.add(f"{strike.blow} at {strike.moment if isinstance(strike.moment, str) else 'a step'}")
             if isinstance(strike.moment, str):
                 self.met.add(f"a blow at {strike.moment}")
-            self._may_lose |= strike.blow is not Blow.PREEMPTION
+            self._may_lose |= strike.blow is not Blow.PREEMPTION or not self._hands_over
             if strike.restores and self._has_copies:
                 self._restoring.add(strike.lab)
                 self._may_lose = True
@@ -208,6 +210,7 @@ class Player:
         spec = home.spec
         decision = home.participant.context.decision
         first = spec.checkpoint.first_timeline
+        self._hands_over |= spec.mesh.hands_over
         if len(set(spec.mesh.nodes)) > 1:
             self.met.add("several nodes")
         if home.participant.context.process.is_interrupted:
