@@ -84,7 +84,8 @@ def reference_losses(slurm: SlurmCluster, steps: int) -> list[float]:
 
 
 def endings(slurm: SlurmCluster, job: str) -> list[str]:
-    return re.findall(rf"^Job {job} (.*?)[,.]", log(slurm, job), re.MULTILINE)
+    """Return why each attempt of a job has ended. A job may also tell of a wait, which ends none."""
+    return re.findall(rf"^Job {job} (?!keeps its nodes)(.*?)[,.]", log(slurm, job), re.MULTILINE)
 
 
 def wait_for_state(slurm: SlurmCluster, job: str, state: str) -> None:
