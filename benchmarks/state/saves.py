@@ -29,7 +29,7 @@ _CONTROLS = {
 
 def _measured(tree: Path, folder: Path, width: int, repeats: int) -> dict[str, list[float]]:
     """Return the figures of each run, with the product of a checkout."""
-    script = Path(__file__).with_name("saving_ranks.py")
+    script = tree / "benchmarks" / "state" / "saving_ranks.py"
     # The product starts its shards with huge pages.
     variables = {"PYTHONPATH": str(tree), "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
     folder.mkdir()

@@ -1,6 +1,6 @@
 """Two ranks save and restore a stage through `Shard`, and with torch's checkpoints. Usage: FOLDER WIDTH REPEATS
 
-It is run by its path, and uses only what earlier releases have too, so that it can measure their checkouts.
+Each checkout is measured by its own copy of this file, since the modules that it imports move.
 Every save follows an update, so none profits from another's copy. Every read comes from the disk, not from its cache.
 """
 
