@@ -48,6 +48,7 @@ class Returns:
         self._request: SettingChange | None = None
         self._agreed_at: int | None = None
         """The step at which the log has first had the story's going back."""
+        self._version = 1
         self._skips = 0
         self._settled = 0
         """How many returns of the trustees have been carried out, or have found their checkpoint gone."""
@@ -92,7 +93,8 @@ class Returns:
         start = spec.checkpoint
         state = next((one for one in self._states() if one.notice.first_timeline == start.first_timeline), None)
         version = state.notice.in_training if state else None
-        if version is not None and version.first_timeline == start.first_timeline:  # a further training counts anew
+        if version is not None and version.number != self._version:  # it counts anew, also if it begins with a switch
+            self._version = version.number
             self._skips = 0
             self._settled = 0
         is_meant = self._has_new_skip([at for at, _ in start.skips_before], start.first_commit)
