@@ -75,6 +75,12 @@ def _nobody_has_interrupted() -> None:
     WARNED.clear()
 
 
+@pytest.fixture(autouse=True)
+def _no_page_is_held() -> None:
+    """A member's page leaves its socket to the process's next page. A restored environment would name a closed one."""
+    os.environ.pop("TESSERA_PAGE_SOCKET", None)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _old_objects_are_not_searched() -> None:
     """DeepSpeed collects garbage for each engine of ZeRO 3, which takes a second with all tests in memory."""
