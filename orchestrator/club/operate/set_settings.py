@@ -88,4 +88,5 @@ def follow_relay(club: ClubFolder, address: str, say: Callable[[str], None], net
     say(f"{club.folder.name} meets the other labs at {address} from now on. Each of them runs this command, too.")
     if running_join(club.folder) is not None:
         say("Requeue your job, unless its log shows that it has started again.")
-    return send_mail(club, say, network)
+    exchange_mail(club, network)
+    return 0
