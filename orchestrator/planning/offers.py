@@ -87,7 +87,7 @@ class Offer:
     """0 if it is not known."""
     on_gpu: bool = False
     has_bf16: bool = True
-    """Whether its GPUs have tensor cores for it. Earlier releases send neither this field nor the later ones."""
+    """Whether its GPUs have tensor cores for it. A stored offer may lack this field and the later ones."""
     machine_bytes: Annotated[int, Interval(ge=0, le=1 << 50)] | None = None
     """The machine's own memory, if `memory_bytes` is that of GPUs."""
     disk_bytes: Annotated[int, Interval(ge=0, le=1 << 60)] | None = None

@@ -51,7 +51,7 @@ RELAY_BYTE = b"R"
 """First byte of a connection between two others, which this participant relays."""
 FIRST_BYTES = (_TLS_HANDSHAKE, RELAY_BYTE)
 STREAM_BYTE = b"S"
-"""First byte of a parallel stream, in front of its TLS handshake. A relay before 0.12 does not pass it on."""
+"""First byte of a parallel stream, in front of its TLS handshake."""
 _RETRY_S = 0.1
 
 

@@ -21,6 +21,7 @@ from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.formats.encodings import decoded
 from orchestrator.data.formats.formats import check_pointer
+from orchestrator.data.tokens.migrations.splitting import as_its_class_splits
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
     DOCUMENT_START,
@@ -208,7 +209,9 @@ def model_tokenizer(source: str, read: ReadFile, further: Callable[[], Sequence[
         settings[TOOL_TEMPLATE] = templates["tool_use"]
     if others := {name: one for name, one in templates.items() if name not in ("default", "tool_use")}:
         settings[FURTHER_TEMPLATES] = others
-    former = _as_its_class_splits(source, decoded(definition), config, read)
+    former = as_its_class_splits(
+        decoded(definition), config, lambda: _json_object(source, CONFIG, read).get("model_type")
+    )
     is_llama = str(config.get("tokenizer_class")).startswith("Llama")
     plain = former if is_llama else decoded(definition)
     listed = _with_tokens(plain, _listed_tokens(config))
@@ -344,28 +347,3 @@ def _templates(
     if not all(isinstance(one, str) for one in texts.values()):
         raise DataError(f"{SETTINGS_FILE} of data.tokenizer '{source}' has a chat template that is no text; repair it.")
     return texts
-
-
-def _as_its_class_splits(source: str, definition: str, config: dict[str, Any], read: ReadFile) -> str:
-    """Return a tokenizer.json that splits text as transformers 5 does, where that overrides the model's file.
-
-    Llama 2's file puts a space after every special token, and `LlamaTokenizer` does not unless `legacy` is set.
-    SmolLM2's splits at digits first, and `GPT2Tokenizer` does not, which changes the spaces before a number. The model
-    knows its own file better, so only earlier releases have used that result.
-    """
-    kind = str(config.get("tokenizer_class")).removesuffix("Fast")
-    try:
-        parsed = json.loads(definition) if kind in ("LlamaTokenizer", "GPT2Tokenizer") else {}
-        part, steps = ("normalizer", "normalizers") if kind == "LlamaTokenizer" else ("pre_tokenizer", "pretokenizers")
-        types = [step["type"] for step in parsed[part][steps]]
-    except ValueError, KeyError, TypeError:
-        return definition
-    if types == ["Digits", "ByteLevel"]:
-        parsed[part] = parsed[part][steps][1]
-    elif types == ["Prepend", "Replace"] and _json_object(source, CONFIG, read).get("model_type") != "mistral":
-        scheme = "never" if config.get("add_prefix_space") is False else "always" if config.get("legacy") else "first"
-        spaces = {"type": "Metaspace", "replacement": "\u2581", "prepend_scheme": scheme, "split": False}
-        parsed |= {"normalizer": None, "pre_tokenizer": spaces}
-    else:
-        return definition
-    return json.dumps(parsed, ensure_ascii=False)

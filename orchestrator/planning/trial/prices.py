@@ -7,6 +7,7 @@ from dataclasses import replace
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.migrations.subspace import has_subspace
 from orchestrator.planning.trial.arms import Role, custom_methods, described_settings, tried_config, tried_methods
+from orchestrator.planning.trial.migrations.rounds import with_stored_rounds
 from orchestrator.planning.trial.results import Results, read_results
 from orchestrator.planning.trial.scale import trained_interval
 from orchestrator.planning.worth.prices import MEASURED, Prices, Thinning, local_steps_of, thinning_of, two_bit_factor
@@ -85,14 +86,7 @@ def _with_rounds(prices: Prices, results: Results, config: RunConfig) -> Prices:
         optimizers = (method for method in tried_methods(results.settings) if not method.startswith("codec."))
         tried = (*prices.tried, *optimizers)
         return replace(prices, local_steps=price, flowing_steps=None, flowing_factor=1.0, tried=tried)
-    # Up to version 0.9, a trial recorded the run's interval, also if its rounds never grew that long.
-    interval = trained_interval(config.averaging, results.scale.steps)
-    amount = local_steps_of(replace(config, averaging=replace(config.averaging, interval=interval)), replicas)
-    prices = replace(prices, flowing_steps=None, flowing_factor=1.0)
-    expected = 1 + MEASURED.local_steps * amount
-    if config.averaging.flowing and factor >= expected:  # it usually had two replicas, which say little about more
-        return replace(prices, flowing_factor=factor / expected)
-    return replace(prices, local_steps=(factor - 1) / amount) if amount else prices
+    return with_stored_rounds(prices, config, factor, replicas, trained_interval(config.averaging, results.scale.steps))
 
 
 def _kind(used: Thinning) -> str:

@@ -1,0 +1,1 @@
+"""What tokenizers still have to know of earlier releases."""

@@ -1,0 +1,1 @@
+"""Reads the trials that earlier releases have stored."""
