@@ -53,7 +53,14 @@ OF_A_MACHINE = (
 )
 """The settings of a former host that its machine keeps as a guest."""
 
-_OF_A_LABS_NETWORK = ("mesh.listen", "mesh.relays", "mesh.relay_", "mesh.preemption_", "mesh.idle_limit_s")
+_OF_A_LABS_NETWORK = (
+    "mesh.listen",
+    "mesh.advertise",
+    "mesh.relays",
+    "mesh.relay_",
+    "mesh.preemption_",
+    "mesh.idle_limit_s",
+)
 """A lab keeps these, too. Its `tessera join` comes here as well, which takes them at any other lab."""
 
 _STILL_TRAINING = (

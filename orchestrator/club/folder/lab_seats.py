@@ -21,6 +21,7 @@ from orchestrator.planning.declared import declared_plan
 from orchestrator.planning.machines.box import DEGREES, Box, Degrees
 from orchestrator.planning.offers import Cut, DeclaredOffer, Offer, are_labs
 from orchestrator.planning.text.labs import gain_lines
+from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.local.join_lock import running_join, why_waiting
 from orchestrator.run.slurm.idle_watch import IdleState
 from orchestrator.run.slurm.job import node_number
@@ -218,9 +219,9 @@ def _usable_cards(
         )
     least = min(free.gpus)
     if least < LEAST_MEMORY * seat.card_bytes and not local.ignore_memory_estimate:
-        raise ConfigError(
+        raise DeviceError(  # another process may fill it, so a job tries again, and then other nodes
             f"The seat {name} was cut for GPUs with {seat.card_bytes / 2**30:.0f} GiB, but one here has only "
-            f"{least / 2**30:.0f} GiB free: ask for the GPUs that you have declared."
+            f"{least / 2**30:.0f} GiB free: ask for the GPUs that you have declared, and end other programs on them."
         )
     return len(free.gpus)
 

@@ -59,6 +59,13 @@ def test_nodes_that_do_not_fit_are_refused_with_what_to_ask_for(nodes, said):
         placement({"east": seat(4, 80), "east-2": seat(4, 80)}, nodes, LOCAL)
 
 
+@pytest.mark.parametrize(("second", "is_retried"), [(node("y", 4, 10), True), (node("y", 2, 80), False)])
+def test_a_full_gpu_is_a_fault_of_its_node_and_too_few_are_a_mistake_of_the_job(second, is_retried):
+    with pytest.raises(ConfigError) as refusal:
+        placement({"east": seat(4, 80), "east-2": seat(4, 80)}, [node("x", 4, 80), second], LOCAL)
+    assert isinstance(refusal.value, DeviceError) == is_retried
+
+
 def test_outside_of_a_job_the_stages_on_processors_share_this_machine():
     on_processor = SeatPlan(1, Degrees(), on_gpu=False)
     assert placement({"east": on_processor, "east-2": on_processor}, [], LOCAL) == {}

@@ -95,8 +95,10 @@ def test_join_at_a_former_host_keeps_the_settings_of_its_network(switched, monke
     taken = []
     monkeypatch.setattr(runner, "is_succeeded", lambda training: True)
     monkeypatch.setattr(runner, "_take_part", lambda kind, folder, own, *given: taken.append(own.mesh) or 0)
-    switched.run("north", f"join labs mesh.relays=[{SECOND}] mesh.idle_limit_s=77 mesh.listen=127.0.0.2")
+    network = f"mesh.relays=[{SECOND}] mesh.listen=127.0.0.2 mesh.advertise=none"
+    switched.run("north", f"join labs {network} mesh.idle_limit_s=77")
     (mesh,) = taken
+    assert mesh.advertise == "none"
     assert (mesh.relays, mesh.idle_limit_s, mesh.listen.partition(":")[0]) == ([SECOND], 77, "127.0.0.2")
 
 
