@@ -172,6 +172,7 @@ class SwitchingLab:
         self._stops = StopWatch(folder, system.network)
         """It also fetches the relay's mail, which tells of an end that this lab has just missed."""
         self._inbox = Inbox()
+        self._tidy = logging_failures(Tidying(folder).look, "checkpoints")
         self._notice = self._club().notice
         """That of the run which the rule is about."""
         self._moved = MovedRelay.read(folder)
@@ -297,7 +298,6 @@ class SwitchingLab:
         system = self._system
         duties = Duties(self._folder, self._say, self._limits, system.clock, system.network)
         look = logging_failures(duties.look, "duties")
-        tidy = logging_failures(Tidying(self._folder).look, "checkpoints")
         with contextlib.ExitStack() as port:
             is_listening = False
             while True:
@@ -323,7 +323,7 @@ class SwitchingLab:
                     raise NothingToDoError(stopped)
                 effects = self._effects()
                 duties.needed = _needed_checkpoints(self._notice, effects)
-                tidy(self._notice, now, duties.needed)
+                self._tidy(self._notice, now, duties.needed)
                 if any(isinstance(effect, rule.Start) for effect in effects):
                     return
                 self._wait(effects)
@@ -375,6 +375,8 @@ class SwitchingLab:
         return manifest is not None and is_last(manifest, self._notice, self._notice.versions[-1].last_commit)
 
     def _finish(self) -> NoReturn:
+        # The mail that tells of the end has brought the last checkpoint.
+        self._tidy(self._notice, self._system.clock.wall(), _needed_checkpoints(self._notice, []))
         mark_finished(self._folder, self._notice)
         tell_of_end(self._folder, self._notice, self._system)
         self._say_goodbye()

@@ -15,7 +15,17 @@ from tests.effort import by_effort
 from tests.integration.switching.cutting import Cutting
 from tests.integration.switching.drawn import play
 from tests.integration.switching.player import Player
-from tests.integration.switching.story import FOUR, LOST_LAB_WAIT_S, MOMENTS, SLOW, NewCuts, Story, Strike, story_of
+from tests.integration.switching.story import (
+    FOUR,
+    LOST_LAB_WAIT_S,
+    MOMENTS,
+    SLOW,
+    NewCuts,
+    Story,
+    Strike,
+    story_of,
+    with_nodes,
+)
 from tests.worlds.life.labs.story import Blow, Lab
 from tests.worlds.life.world import LifeWorld
 
@@ -175,6 +185,12 @@ def test_a_seed_replays():
 def test_a_norm_that_amplifies_the_rounding_of_float32_breaks_nothing():
     with LifeWorld(1_705_113) as world:
         play(Player(world, story_of(1_705_113)))
+
+
+@pytest.mark.large
+def test_a_waiting_lab_tidies_up_after_the_mail_that_tells_of_the_end():
+    with LifeWorld(658_020_222) as world:
+        play(Player(world, with_nodes(story_of(658_020_222))))
 
 
 def test_the_trace_shows_what_the_labs_say_at_a_switch():
