@@ -1,3 +1,3 @@
 """What the last release consists of. Run as a program, `own_wheel.py` prints the value for a new one."""
 
-RELEASE_DIGEST = "de3f526e28ff3410802ad2c1706280d8c253a156bffdaa4832109d56dccb91d7"
+RELEASE_DIGEST = "fcaf13acb60676bc1f68618bf59580d4dd6a059f22c6ae92f05039c6fdd0aaf3"
