@@ -121,7 +121,8 @@ class Planner(RoundPlanner):
 
     @property
     def _validations(self) -> ValidationPolicy:
-        workers = [peer for stage in self._active for peer in stage]
+        # A microbatch may return after a worker of its plan has been forgotten.
+        workers = [peer for stage in self._active for peer in stage if peer in self._member_reports.reports]
         return self._context.trust.validation_policy(self._choose_origins(workers), self._active)
 
     def begin_step(self) -> RemainingWork:

@@ -82,6 +82,16 @@ def test_completed_microbatches_do_not_remain() -> None:
     assert planner.validated == [5.0, 3.0], "in order of indices; the first word about each counts"
 
 
+def test_the_last_validation_counts_although_a_worker_of_its_plan_has_become_unreachable() -> None:
+    context, member_reports, planner = table(10, steps=10, validate_every=3, validation_microbatches=2)
+    planner.reset_double_counts(1)
+    planner.plan(1, planner.remaining())
+    context.peers.reachable -= {"d"}
+    assert member_reports.forget_unreachable() == ["d"]
+    planner.completed(done(0, "c", "a", purpose=Purpose.VALIDATE, loss=3.0))
+    assert planner.validated == [3.0]
+
+
 def follow(context: StepContext, plan: Plan) -> dict[int, PlannedRoute]:
     """The leader follows its own plan, too; returns the routes of training microbatches."""
     context.adopt_plan((plan.slot, plan.ballot, plan.number), plan.routes)
