@@ -24,6 +24,7 @@ from rich.table import Table
 from rich.text import Text
 
 from orchestrator.config.loading import as_settings, as_yaml
+from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.corpus.speeches import PACKAGE, REQUIREMENT
 from orchestrator.open_run.demo.config import exact_control
@@ -65,7 +66,8 @@ def run_open_demo(config: RunConfig, minutes: float, console: Console) -> int:
     end_with_terminal()
     try:
         with sigterm_raises(), served(folder / "page") as url, swept_folder() as scratch:
-            _Demo(config, folder, scratch, url, console).run(60 * minutes)
+            # The lab works in a folder of its own.
+            _Demo(with_absolute_paths(config), folder, scratch, url, console).run(60 * minutes)
     except DemoFailedError as error:
         console.print(Text(f"The demo has failed. {error}"))
         return 1

@@ -209,3 +209,11 @@ def test_the_labs_ports_are_none_that_the_system_gives_to_other_programs():
     ports = free_ports(5)
     with socket.create_server(("127.0.0.1", 0)) as other:
         assert len(set(ports)) == 5 and max(ports) < other.getsockname()[1]
+
+
+def test_the_lab_finds_a_corpus_that_the_user_has_named_by_a_relative_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(open_demo, "_Demo", demo := Mock())
+    monkeypatch.setattr(open_demo, "end_with_terminal", lambda: None)
+    assert open_demo.run_open_demo(load(None, ["run_id=demo", "data.source=texts.jsonl"]), 1, PlainConsole()) == 0
+    assert demo.call_args.args[0].data.source == str(tmp_path / "texts.jsonl")
