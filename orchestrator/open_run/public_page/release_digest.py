@@ -1,3 +1,3 @@
 """What the last release consists of. Run as a program, `own_wheel.py` prints the value for a new one."""
 
-RELEASE_DIGEST = "124c2f17b49736e5b8033c4d353a6365b43ad65f6f895a1f85bf3fcdb5d88197"
+RELEASE_DIGEST = "c5b6f27f13d9f8c4fc4ebd6868f1fa177ad86c186ca143400b40b0d1fd8eb1d7"
