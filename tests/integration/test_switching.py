@@ -197,8 +197,6 @@ def test_the_trace_shows_what_the_labs_say_at_a_switch():
     with playing(Story(10, (Strike("north", 5),), steps=30)) as player:
         player.play_until(lambda: len(player.trained) == 3)
         log = player.world.trace.text()
-        # Equal labs tie, so the processor's rounding chooses the majorities that have a fourth stage.
-        log = log.replace(f"step 5, with {player.trained[1][1]} stages", "step 5, with N stages")
     speakers: dict[str, set[str]] = {}
     for lab, text in re.findall(rf"^ *[\d.]+ (\w+) +({'|'.join(TRACED)})$", log, re.MULTILINE):
         speakers.setdefault(re.sub(r"step (?!5,)\d+", "step N", text), set()).add(lab)

@@ -92,7 +92,8 @@ class HoldingSearch:
             having = np.flatnonzero(self._members[:, lab])
             speeds[having] = np.maximum(speeds[having], speeds[having - 2**lab])
         covered = int(np.minimum(holdings.sum(0), self._copies).sum())
-        return bool(speeds[self._is_majority].all()), float(self._weights @ speeds), covered
+        # Equal labs tie, and the last digits depend on the processor.
+        return bool(speeds[self._is_majority].all()), float(f"{self._weights @ speeds:.9e}"), covered
 
     def _fits(self, blocks: npt.NDArray[np.bool_]) -> bool:
         return is_within(float(self._shares @ blocks), self._limit)
