@@ -70,6 +70,7 @@ class Ending:
         return json.dumps({**json.loads(signed), "ending": asdict(self)}, indent=1).encode()
 
 
+_OF_A_NODE = ("node", "cores")
 OF_A_START = tuple(f"checkpoint.{name}" for name in ("resume_", "resumed_", "first_", "held_out", "is_restart"))
 """The beginnings of the keys of the only settings that a switch may name."""
 
@@ -90,7 +91,9 @@ class CutStart:
 
     def added_to(self, signed: bytes) -> bytes:
         """Return the notice as it is sent and stored. An earlier start is replaced."""
-        return json.dumps({**json.loads(signed), "cut": asdict(self)}, indent=1).encode()
+        # Votes cover these bytes, so the fields that a seat has gained are left out at 0.
+        cut = asdict(self, dict_factory=lambda items: {key: one for key, one in items if one or key not in _OF_A_NODE})
+        return json.dumps({**json.loads(signed), "cut": cut}, indent=1).encode()
 
 
 @dataclass(frozen=True)
