@@ -24,7 +24,7 @@ from orchestrator.planning.text.labs import gain_lines
 from orchestrator.run.doctor.device_proof import DeviceError
 from orchestrator.run.local.join_lock import running_join, why_waiting
 from orchestrator.run.slurm.idle_watch import IdleState
-from orchestrator.run.slurm.job import node_number
+from orchestrator.run.slurm.job import node_count, node_number
 from sharding.local_config import LocalConfig
 from sharding.plan.tensor_split import check_tensor_parallel
 
@@ -212,7 +212,7 @@ def _usable_cards(
 ) -> int:
     """Return how many cards the job has. Raises ConfigError if they are too few or too small."""
     if len(free.gpus) < needed:
-        raise ConfigError(
+        raise (DeviceError if node_count() > 1 else ConfigError)(  # Slurm may choose or order its nodes otherwise
             f"The seat {name} needs {needed} {'GPU' if needed == 1 else 'GPUs'}, but this machine has "
             f"{len(free.gpus)}: run this command in a job with --gpus-per-node={needed}."
             + _with_fewer(config, seat, free)

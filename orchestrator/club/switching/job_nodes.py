@@ -106,8 +106,8 @@ def placement(seats: Mapping[str, SeatPlan], nodes: Sequence[Node], local: Local
         needed = replace(seat, card_bytes=0) if local.ignore_memory_estimate else seat
         node = next((node for node in left if needed.fits(node.gpus)), None)
         if node is None:
-            # Another process may fill a GPU, so a job with enough of them tries again, and then other nodes.
-            has_gpus = any(len(node.gpus) >= seat.degrees.cards for node in left)
+            # A GPU may be full, or Slurm may have divided them otherwise. So a job with enough tries other nodes.
+            has_gpus = sum(len(node.gpus) for node in nodes) >= sum(one.degrees.cards for one in seats.values())
             raise (DeviceError if has_gpus else ConfigError)(
                 f"The seat {name} needs a node with {seat.degrees.cards} GPUs of {seat.card_bytes / 2**30:.0f} GiB, "
                 "but this job has none left: ask for the GPUs that you have declared."

@@ -37,7 +37,7 @@ STARTED_AGAIN = "TESSERA_STARTED_AGAIN"
 errors."""
 AS_SERVICE = "TESSERA_SERVICE"
 """The variable that a service file sets. Nobody would start a service again that has given up."""
-PROGRAM = (sys.executable, "-m", "orchestrator")
+PROGRAM = (sys.executable, *["-P"] * sys.flags.safe_path, "-m", "orchestrator")
 BACKGROUND = "--background"
 SERVICE = "--service"
 

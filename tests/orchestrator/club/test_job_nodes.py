@@ -66,6 +66,11 @@ def test_a_full_gpu_is_a_fault_of_its_node_and_too_few_are_a_mistake_of_the_job(
     assert isinstance(refusal.value, DeviceError) == is_retried
 
 
+def test_a_job_whose_gpus_slurm_has_divided_otherwise_tries_other_nodes():
+    with pytest.raises(DeviceError):
+        placement({"east": seat(4, 80), "east-2": seat(2, 80)}, [node("x", 3, 80), node("y", 3, 80)], LOCAL)
+
+
 def test_outside_of_a_job_the_stages_on_processors_share_this_machine():
     on_processor = SeatPlan(1, Degrees(), on_gpu=False)
     assert placement({"east": on_processor, "east-2": on_processor}, [], LOCAL) == {}
