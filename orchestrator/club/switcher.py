@@ -514,6 +514,7 @@ class SwitchingLab:
         others = self._calls.present(now)
         present = {self._folder.name, *others}
         self._progress.note_lack(own, now, lacks_lab=not labs_of(self._notice) <= present)
+        self._progress.note_checkpoint(own)
         own = replace(own, has_closed=RunNotes.read(self._folder, own.run).has_closed)
         self._show(present)
         present_rule, cut = self._present_rule(own.checkpoint)

@@ -7,6 +7,7 @@ import shutil
 from dataclasses import replace
 
 import pytest
+from pydantic import TypeAdapter
 
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.kept_folder import KeptFolder
@@ -20,6 +21,7 @@ from orchestrator.artifacts.trustee.stored_runs import StoredRuns
 from orchestrator.cli.main import main
 from orchestrator.club.folder.club_folder import ClubFolder
 from orchestrator.club.folder.stored_state import is_unconfirmed
+from orchestrator.club.formats.notice import CutStart
 from orchestrator.club.log.head import stored_head
 from orchestrator.club.switching.cuts import approved_plan, labs_of, with_own_seats
 from orchestrator.club.switching.progress import Progress
@@ -166,14 +168,23 @@ def test_a_switch_needs_no_new_approval_unless_a_setting_differs_that_no_switch_
         assert is_unconfirmed(site, replace(notice, settings=notice.settings | {key: 7777}))
 
 
-def test_a_lab_whose_disk_is_purged_in_the_first_cut_does_not_offer_the_initial_weights(homes, monkeypatch):
+@pytest.mark.parametrize("knows_by", ["note", "decision"])
+def test_a_lab_whose_disk_is_purged_in_the_first_cut_does_not_offer_the_initial_weights(homes, monkeypatch, knows_by):
     log_in(homes["east"], monkeypatch)
     site = site_folder(homes["east"])
     notice = stored_head(site).state.notice
-    assert Progress(site).presence(notice, 0.0, is_running=False).checkpoint.commit == SWITCHED_AFTER
+    own = Progress(site).presence(notice, 0.0, is_running=False)
+    assert own.checkpoint.commit == SWITCHED_AFTER
+    if knows_by == "note":
+        Progress(site).note_checkpoint(own)
+    else:  # the release's checkpoint has followed the last decision, and any further one would have named it
+        vote = AcceptorFile(site / "east" / "vote", "labs").read()
+        named = replace(vote.decision, newest_checkpoint=(0, SWITCHED_AFTER))
+        monkeypatch.setattr(Progress, "_newest_vote", lambda *given: named)
     shutil.rmtree(site / KEPT)
-    # The release's checkpoint has followed the last decision. Any further one would have named it.
-    vote = AcceptorFile(site / "east" / "vote", "labs").read()
-    named = replace(vote.decision, newest_checkpoint=(0, SWITCHED_AFTER))
-    monkeypatch.setattr(Progress, "_newest_vote", lambda *given: named)
     assert Progress(site).presence(notice, 0.0, is_running=False).checkpoint is None
+
+
+def test_a_switch_gives_the_bytes_that_the_release_has_voted_for(homes):
+    run = stored_head(site_folder(homes["south"])).state.run.encode()
+    assert TypeAdapter(CutStart).validate_python(json.loads(run)["cut"]).added_to(run) == run

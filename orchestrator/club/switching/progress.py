@@ -44,6 +44,8 @@ class RunNotes:
     handed_over_at: float | None = None
     lacks_since: tuple[int, float] | None = None
     """The step at which the lab has first seen the run without one of its labs, and the time."""
+    has_seen_checkpoint: bool = False
+    """No decision names the checkpoint at a run's end, and its files may be purged."""
 
     @staticmethod
     def read(folder: Path, run: int) -> RunNotes:
@@ -129,7 +131,8 @@ class Progress:
                 return Saved(id.timeline, id.commit, manifest.digest)
         settings = notice.settings
         if not settings.get("checkpoint.resume_manifest"):
-            return None if decision is not None and decision.newest_checkpoint[1] > 0 else BEGINNING
+            is_named = decision is not None and decision.newest_checkpoint[1] > 0
+            return None if is_named or RunNotes.read(self._folder, notice.number).has_seen_checkpoint else BEGINNING
         timeline = settings.get("checkpoint.resume_timeline") or 0
         return Saved(timeline, settings["checkpoint.resume_commit"], settings["checkpoint.resume_manifest"])
 
@@ -147,6 +150,12 @@ class Progress:
             return None
         self._proven = entry.manifest
         return self._proven
+
+    def note_checkpoint(self, own: Presence) -> None:
+        """Store that the run has a checkpoint, once this lab has one."""
+        notes = RunNotes.read(self._folder, own.run)
+        if own.checkpoint is not None and own.checkpoint.commit and not notes.has_seen_checkpoint:
+            replace(notes, has_seen_checkpoint=True).write(self._folder)
 
     def note_lack(self, own: Presence, now: float, *, lacks_lab: bool) -> None:
         """Store since when the run has been without one of its labs."""

@@ -266,8 +266,9 @@ class SwitchRule:
         is_first = not (checkpoint.commit or unsaved or is_closed or any(one.is_bound for one in informed.values()))
         if is_first and now < self._majority_since + ABSENT_S + self._switch_s:
             return []
-        if is_first and not self._cuts[best].labs <= informed.keys():
-            return []  # they have yet to approve this founding, and the host could not replace it afterwards
+        # The host cannot replace this founding afterwards, so only labs that have approved it count.
+        if is_first and (best := self._fastest(informed)) is None:
+            return [Wait(f"waiting for {names(sorted(present.keys() - informed.keys()))} to approve the new founding")]
         if own.is_running:
             return [HandOver(f"the labs go on without {names(absent)}" if absent else "another lab has closed it")]
         if any(one.is_running for one in informed.values()):

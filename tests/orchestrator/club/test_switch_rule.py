@@ -95,8 +95,17 @@ def test_the_host_does_not_begin_with_labs_that_know_only_an_earlier_founding():
     rule = SwitchRule("A", CUTS, 3, SWITCH_S, LOST_WAIT_S)
     new = Presence(2, 0, BEGINNING)
     roll = Roll(new, {"B": new, "C": replace(new, run=1)}, 0)
-    assert rule.handle(0.0, roll) == rule.handle(1000.0, roll) == []
+    assert rule.handle(0.0, roll) == []
+    assert rule.handle(1000.0, roll) == [Wait("waiting for C to approve the new founding")]
     assert rule.handle(1001.0, Roll(new, dict.fromkeys("BC", new), 0)) == [Switch(WITHOUT_D, BEGINNING, 2, 0)]
+
+
+def test_a_lab_with_an_earlier_founding_does_not_keep_a_majority_from_beginning():
+    rule = SwitchRule("A", [CutSpeed(frozenset("ABCDE"), 2.0), *CUTS], 3, SWITCH_S, LOST_WAIT_S)
+    new = Presence(2, 0, BEGINNING)
+    roll = Roll(new, {"B": new, "C": new, "D": replace(new, run=1)}, 0)
+    rule.handle(0.0, roll)
+    assert rule.handle(1000.0, roll) == [Switch(1 + WITHOUT_D, BEGINNING, 2, 0)]
 
 
 def test_unsaved_steps_are_given_up_only_after_the_wait():
