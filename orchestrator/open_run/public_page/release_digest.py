@@ -1,3 +1,3 @@
 """What the last release consists of. Run as a program, `own_wheel.py` prints the value for a new one."""
 
-RELEASE_DIGEST = "c5b6f27f13d9f8c4fc4ebd6868f1fa177ad86c186ca143400b40b0d1fd8eb1d7"
+RELEASE_DIGEST = "3b74521bfb8886a9796bdc03c8bc30b2df74924a2549cb2871da04268dd943f1"
