@@ -351,7 +351,7 @@ class SwitchRule:
     def _lack(self, present: Collection[str]) -> str:
         """Return which further labs would make a cut."""
         possible = (cut for cut in self._cuts if cut.step_s < math.inf)
-        lacking = sorted((sorted(cut.labs.difference(present)) for cut in possible), key=len)
+        lacking = sorted((sorted(cut.labs.difference(present)) for cut in possible), key=lambda labs: (len(labs), labs))
         if not lacking:
             return "no approved cut is left. The host asks for new ones with --cut-anew and --sites"
         fewest = [labs for labs in lacking if len(labs) == len(lacking[0])]
