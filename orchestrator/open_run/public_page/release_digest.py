@@ -1,3 +1,3 @@
 """What the last release consists of. Run as a program, `own_wheel.py` prints the value for a new one."""
 
-RELEASE_DIGEST = "3b74521bfb8886a9796bdc03c8bc30b2df74924a2549cb2871da04268dd943f1"
+RELEASE_DIGEST = "457425747eb389f3facad66fedaee1c6d66c70d2c4b032de0b6d7de2b9ab3496"
