@@ -162,6 +162,7 @@ def approve_founding(
     is_known = all(terms is not None and not unapproved_keys(terms, notice) for terms in earlier)
     own_code = approval_code(notice, earlier[0])
     _check_code(path, code, own_code)
+    _check_model(folders[0], notice)
     check_lab_corpus(folders[0], notice, settings, say, system)
 
     def agree() -> None:
@@ -240,6 +241,17 @@ def _hosts_settings(folder: Path, settings: Sequence[str]) -> dict[str, Any]:
     given = from_arguments(settings)
     kept = hosted.layers(None, given)[0]
     return kept | plain_values(with_whole_values(given, kept), list(given))
+
+
+def _check_model(folder: Path, notice: Notice) -> None:
+    """Raise ConfigError if a lab's first job would fail for lack of the model. A notice names no folder of the host."""
+    is_hosts_folder = notice.settings.get("model.pretrained_hash") and not notice.settings.get("model.pretrained")
+    ticket, own = remembered_guest(folder, [])
+    if is_hosts_folder and ticket and not notice.first_commit and "model.pretrained" not in from_arguments(own):
+        raise ConfigError(
+            f"The model that {notice.run_id} starts from is a folder at {notice.host}, so nothing is approved: get a "
+            "copy of it, and repeat your `tessera join --sites` line with its path, as in model.pretrained=./model."
+        )
 
 
 def check_lab_corpus(

@@ -18,7 +18,8 @@ from orchestrator.club.life import events as life
 from orchestrator.club.life.guest_life import GuestLife
 from orchestrator.environment.output.console import PlainConsole
 from orchestrator.run.joining.ticket_config import with_corpus_if_there
-from tests.orchestrator.club.labs import CPU, FOUNDING, code_in, is_ready
+from tests.orchestrator.club.labs import CPU, FOUNDING, code_in, is_ready, write_plans
+from tests.sharding.pretrained.models import save_model
 
 pytestmark = pytest.mark.slow
 THREE = {"A": [CPU], "B": [CPU], "C": [CPU]}
@@ -73,6 +74,23 @@ def test_an_approval_shows_what_is_trained_and_no_job_trains_on_anything_else(la
         assert f"fingerprint {labs.notice('A').data.fingerprint}" in shown and "model.num_layers=6" in shown
         labs.run("B", "join", "--approve", FOUNDING, "--code", code_in(shown))
         assert job_hears(labs, "B")
+
+
+def test_a_lab_needs_a_copy_of_the_hosts_model_before_it_approves(labs):
+    model = save_model(labs.mail / "base", "smollm2", num_hidden_layers=3, vocab_size=320)
+    write_plans(labs.mail, THREE, 3)
+    run = labs.mail / "run.yaml"
+    run.write_text(re.sub(r"model: .*", f"model: {{pretrained: {model}}}", run.read_text()))
+    options = ["--config", "run.yaml", "--name", "A", "--relay", "127.0.0.1:1", "--sites", "sites.yml"]
+    labs.run("A", "host", *options, "data.tokenizer=bytes")
+    for lab in "BC":
+        labs.declare(lab)
+    code = code_in(labs.run("A", "host", "--found", "B.declaration", "C.declaration"))
+    approve = ("join", "--approve", FOUNDING, "--code", code)
+    assert "model.pretrained=./model" in labs.run("B", *approve, code=2)
+    labs.declare("B", "model.pretrained=./base")
+    labs.run("B", *approve)
+    assert labs.job_config("B").model.pretrained == str(model)
 
 
 def test_a_moved_relay_needs_no_new_approval(labs):
