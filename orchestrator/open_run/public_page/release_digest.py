@@ -1,3 +1,3 @@
 """What the last release consists of. Run as a program, `own_wheel.py` prints the value for a new one."""
 
-RELEASE_DIGEST = "457425747eb389f3facad66fedaee1c6d66c70d2c4b032de0b6d7de2b9ab3496"
+RELEASE_DIGEST = "cd8c0b7f94049c9c67628eb6656a68f8fcd48dd127602136435e668835090d15"
