@@ -162,7 +162,7 @@ def approve_founding(
     is_known = all(terms is not None and not unapproved_keys(terms, notice) for terms in earlier)
     own_code = approval_code(notice, earlier[0])
     _check_code(path, code, own_code)
-    _check_model(folders[0], notice)
+    check_lab_model(folders[0], notice)
     check_lab_corpus(folders[0], notice, settings, say, system)
 
     def agree() -> None:
@@ -243,7 +243,7 @@ def _hosts_settings(folder: Path, settings: Sequence[str]) -> dict[str, Any]:
     return kept | plain_values(with_whole_values(given, kept), list(given))
 
 
-def _check_model(folder: Path, notice: Notice) -> None:
+def check_lab_model(folder: Path, notice: Notice) -> None:
     """Raise ConfigError if a lab's first job would fail for lack of the model. A notice names no folder of the host."""
     is_hosts_folder = notice.settings.get("model.pretrained_hash") and not notice.settings.get("model.pretrained")
     ticket, own = remembered_guest(folder, [])

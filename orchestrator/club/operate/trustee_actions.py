@@ -16,7 +16,7 @@ from orchestrator.club.folder.stored_state import is_unconfirmed
 from orchestrator.club.folder.wanted_scores import standing_grant
 from orchestrator.club.formats.approval import approval_code
 from orchestrator.club.formats.approval_files import approved_terms
-from orchestrator.club.founding.joining import check_lab_corpus
+from orchestrator.club.founding.joining import check_lab_corpus, check_lab_model
 from orchestrator.club.log.changes import AllowScores, Intention
 from orchestrator.club.log.run_rules import training_timeline, why_not_allowed
 from orchestrator.club.people.consents import open_questions
@@ -38,6 +38,7 @@ def approve(club_name: str, request: str, name: str, stage: int | None, console:
     for club in ClubFolder.all(club_name):
         awaits_lab = club.notice.labs is not None and is_unconfirmed(club.folder, club.notice)
         if awaits_lab and code in ("", approval_code(club.notice, approved_terms(club.folder))):
+            check_lab_model(club.folder, club.notice)
             check_lab_corpus(club.folder, club.notice, (), plain_printer(console))
     agreed = [ask(question, console, is_confirmed=bool(code)) for question in questions]
     for club in ClubFolder.all(club_name) if any(agreed) else ():

@@ -88,6 +88,8 @@ def test_a_lab_needs_a_copy_of_the_hosts_model_before_it_approves(labs):
     code = code_in(labs.run("A", "host", "--found", "B.declaration", "C.declaration"))
     approve = ("join", "--approve", FOUNDING, "--code", code)
     assert "model.pretrained=./model" in labs.run("B", *approve, code=2)
+    assert not job_hears(labs, "C")
+    assert "model.pretrained=./model" in labs.run("C", "trustee", "approve", "--request", code, code=2)
     labs.declare("B", "model.pretrained=./base")
     labs.run("B", *approve)
     assert labs.job_config("B").model.pretrained == str(model)
