@@ -137,7 +137,7 @@ class TcpTransport:
         self._cores = allowed_cores()
         self._blocked: frozenset[str] = frozenset()
         self._blocks_incoming = True
-        self._closing = False
+        self._closing: asyncio.Task[None] | None = None
 
     def _make_link(self, peer: Peer) -> PeerLink:
         return PeerLink(peer, self, self._shaper, self._uplink, dials=self._peer_id < peer.peer_id, cores=self._cores)
@@ -261,11 +261,13 @@ class TcpTransport:
         return frame.nbytes
 
     async def close(self) -> None:
-        """Send queued messages for at most a second, then close all links."""
-        if self._closing:
-            return
-        self._closing = True
-        self._table.stop_timer()
+        """Send queued messages for at most a second, then close all links. That goes on if a caller is cancelled."""
+        if self._closing is None:
+            self._table.stop_timer()
+            self._closing = asyncio.create_task(self._close())
+        await asyncio.shield(self._closing)
+
+    async def _close(self) -> None:
         for tunnel in self._tunnels:
             tunnel.cancel()
             await asyncio.wait([tunnel])

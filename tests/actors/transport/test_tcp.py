@@ -165,3 +165,17 @@ def test_handler_that_fails_does_not_break_the_link(tmp_path: Path, caplog: pyte
         await close(a, b)
 
     virtually(run)
+
+
+def test_a_second_close_waits_for_one_that_was_cancelled(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        a, b = await pair(tmp_path)
+        sockets = [connection.socket for connection in a.transport._connections]
+        first = asyncio.create_task(a.transport.close())
+        await asyncio.sleep(0)
+        first.cancel()
+        await a.transport.close()
+        assert [sock.fileno() for sock in sockets] == [-1, -1]
+        await b.transport.close()
+
+    asyncio.run(scenario())
