@@ -56,6 +56,7 @@ from orchestrator.planning.machines.box import Degrees
 from orchestrator.planning.machines.participant import CORES_A_CARD
 from orchestrator.run.joining.ticket_config import is_renewed, prepare
 from orchestrator.run.local.join_lock import only_join, running_join
+from sharding.pretrained.hub import is_model_source
 
 SCRIPT = "my-runs/slurm.sbatch"
 
@@ -247,10 +248,12 @@ def check_lab_model(folder: Path, notice: Notice) -> None:
     """Raise ConfigError if a lab's first job would fail for lack of the model. A notice names no folder of the host."""
     is_hosts_folder = notice.settings.get("model.pretrained_hash") and not notice.settings.get("model.pretrained")
     ticket, own = remembered_guest(folder, [])
-    if is_hosts_folder and ticket and not notice.first_commit and "model.pretrained" not in from_arguments(own):
+    copy = plain_values(from_arguments(own), ["model.pretrained"]).get("model.pretrained")
+    if is_hosts_folder and ticket and not notice.first_commit and not (copy and is_model_source(str(copy))):
+        lack = f"{copy} is no folder here" if copy else "you have named no copy"
         raise ConfigError(
-            f"The model that {notice.run_id} starts from is a folder at {notice.host}, so nothing is approved: get a "
-            "copy of it, and repeat your `tessera join --sites` line with its path, as in model.pretrained=./model."
+            f"The model that {notice.run_id} starts from is a folder at {notice.host}, and {lack}, so nothing is "
+            "approved: repeat your `tessera join --sites` line with the path of a copy, as in model.pretrained=./model."
         )
 
 

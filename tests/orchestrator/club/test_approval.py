@@ -90,6 +90,8 @@ def test_a_lab_needs_a_copy_of_the_hosts_model_before_it_approves(labs):
     assert "model.pretrained=./model" in labs.run("B", *approve, code=2)
     assert not job_hears(labs, "C")
     assert "model.pretrained=./model" in labs.run("C", "trustee", "approve", "--request", code, code=2)
+    labs.declare("B", "model.pretrained=./nowhere")
+    assert "nowhere is no folder here" in labs.run("B", *approve, code=2)
     labs.declare("B", "model.pretrained=./base")
     labs.run("B", *approve)
     assert labs.job_config("B").model.pretrained == str(model)
