@@ -1,3 +1,3 @@
 """What the last release consists of. Run as a program, `own_wheel.py` prints the value for a new one."""
 
-RELEASE_DIGEST = "722afe1b70051c19e150179c2fec6918b9eb853648f99240e4c0e8a6085f0a49"
+RELEASE_DIGEST = "26b425689a9ce3d813882cba9b538a9e713433b4633e9533f434c87fa0199a14"
