@@ -38,6 +38,7 @@ from orchestrator.run.elastic.growth import Growth
 from orchestrator.run.elastic.observation import NodeState, Observation, ParticipantState
 from orchestrator.run.elastic.recovery import Recovery
 from orchestrator.testing.home import DOWN
+from tests.worlds.months.disks import failing_disks
 from tests.worlds.runtime.numpy_model import CountingTokens, base_spec, reference
 from tests.worlds.runtime.world import RuntimeWorld
 from tests.worlds.seeds import parser, run_seeds
@@ -63,6 +64,8 @@ class Node:
     seen_at: float = 0.0
     ends_at: float = math.inf
     """The deadline of its drain."""
+    full_until: float = 0.0
+    """Until then its disk takes no write."""
 
 
 @dataclass
@@ -80,7 +83,8 @@ class Started:
 class Happening:
     at: float
     kind: str
-    """`add`, `kill`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh`, `kill-process` or `error`."""
+    """`add`, `kill`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh`, `kill-process`, `error` or
+    `full-disk`."""
     nodes: tuple[int, ...] = ()
     seconds: float = 0.0
 
@@ -153,6 +157,8 @@ class NodesWorld:
                 node.frozen_until = max(node.frozen_until, self.now + what.seconds)
             elif what.kind in ("cut", "cut-head"):
                 node.cut_until = max(node.cut_until, self.now + what.seconds)
+            elif what.kind == "full-disk":
+                node.full_until = max(node.full_until, self.now + what.seconds)
         if (world := self.world) is None or not homes:
             return
         if what.kind == "freeze":
@@ -193,6 +199,11 @@ class NodesWorld:
                     home.loop.start(leave_in_time(home.runtime, node.ends_at - self.now, "it is drained"))
             if not self._reaches_head(node):
                 self.world.liveness.disturbed_at = self.world.now
+
+    def _disks(self):
+        """Return a context in which the participants on nodes with a full disk cannot write."""
+        full = self._on({number for number, node in enumerate(self.nodes) if self.now < node.full_until})
+        return failing_disks({one.state.name for one in full}, set()) if full else contextlib.nullcontext()
 
     def _node_states(self):
         used = Counter(one.state.node for one in self.started.values() if one.home.condition not in DOWN)
@@ -343,7 +354,8 @@ class NodesWorld:
         self.now += TICK_S
         if self.world is not None:
             self._run_ray()
-            self.world.run(TICK_S)
+            with self._disks():
+                self.world.run(TICK_S)
             self._supervise()
             return
         self._run_ray()
