@@ -106,11 +106,16 @@ class Recovery:
             yield from self._finish_stop(now, living)
         self.may_grow = self._view > 0 and bool(living) and not self.why_restarting
 
+    def restart(self, now: float, why: str, *, save: bool) -> None:
+        """Stop the run for a restart that the driver has chosen. With `save`, the members first write a checkpoint."""
+        if not self.why_restarting:
+            self._stop(now, why, save=save)
+
     def _keep_going(self, now: float, seen: Observation, living: Sequence[ParticipantState]) -> Iterator[Action]:
         if living:  # otherwise the driver has to see how the last ones have ended
             yield from (Forget(one.name) for one in seen.participants if self._is_fenced(now, one.name))
         yield from (Kill(one.name) for one in living if one.silent_s > HUNG_S)
-        if lost := self._lost_stages():
+        if lost := self.lost_stages:
             yield from self._without_stages(now, lost, has_culprit=any(one.is_at_fault for one in seen.participants))
         elif self._view <= 0 and self._dead_since:  # the first decision needs every founder
             self._stop(now, "A participant was lost before the first step", save=False)
@@ -152,7 +157,9 @@ class Recovery:
     def _is_fenced(self, now: float, name: str) -> bool:
         return now - self._dead_since.get(name, math.inf) >= FENCE_S
 
-    def _lost_stages(self) -> list[int]:
+    @property
+    def lost_stages(self) -> list[int]:
+        """The stages of which no living participant has the state."""
         held = {*self._holders.values(), *self._guests}
         return [stage for stage in range(self._stages) if stage not in held]
 
