@@ -40,6 +40,7 @@ from actors.participant.node_watch import watch_node
 from actors.participant.preemption import CLOUDS, POLL_INTERVAL_S, PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.processor_watch import ProcessorWatch, read_times
+from actors.participant.restart_ban import ban_restart, is_restart_banned
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
@@ -147,6 +148,8 @@ class ParticipantProcess:
             if self._spec.faults:  # an injected fault may keep this machine off for a while
                 faults = FaultLog(Path(self._spec.faults_folder))
                 await asyncio.sleep(faults.away_s(self._spec.faults, self._spec.name))
+            if self._spec.is_supervised and await asyncio.to_thread(is_restart_banned):
+                raise RuntimeError("its disk lacks its newest votes")
             _, _, has_certificate = await self.open()
             if not has_certificate:
                 raise RuntimeError("its certificate is not on this machine")
@@ -313,6 +316,7 @@ class ParticipantProcess:
         if not self._waits_for_ticket:  # otherwise it listens at single addresses, and could not follow to another one
             _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)
         if spec.is_supervised:
+            runtime.allow_votes_in_memory(ban_restart)
             watch_node(asyncio.get_running_loop(), runtime.renew_lease, partial(self.warn, "Ray drains its node"))
         runtime.start(tuple(bootstrap))
         self._tasks.append(asyncio.create_task(self._watch(runtime)))

@@ -405,6 +405,10 @@ class ParticipantRuntime:
         if self._steps is not None:
             self._steps.lease_until = until
 
+    def allow_votes_in_memory(self, ban_restart: Callable[[], bool]) -> None:
+        """Go on voting if the disk fails, provided that this call succeeds; see `restart_ban.py`."""
+        self._storage.ban_restart = ban_restart
+
     def _steps_settled(self) -> None:
         if self._steps is not None:
             for extension in self.extensions:

@@ -42,6 +42,24 @@ class ParticipantFailed(RunEvent):
     template = "{failed} has failed: {reason}"
 
 
+@event("node", Severity.WARNING)
+class NodeSick(RunEvent):
+    """A node lives, but cannot work well."""
+
+    node: str
+    trouble: str
+    participants: tuple[str, ...]
+    template = "node {node} is unfit: {trouble}. {participants} will leave it as soon as another node has taken over"
+
+
+@event("node", Severity.WARNING)
+class ReplacingIsFutile(RunEvent):
+    """The cause of a node's trouble is probably a shared folder, the store, the model or the kind of node."""
+
+    trouble: str
+    template = "a node is unfit: {trouble}. It is not replaced, since other nodes fare no better"
+
+
 @event("node", Severity.INFO)
 class NodeTaken(RunEvent):
     """The driver starts a further participant."""

@@ -12,6 +12,8 @@ class SnapshotNotSaved(RunEvent):
     commit: int
     stage: int
     reason: str
+    skipped: bool = False
+    """Whether the disk was only busy with earlier ones."""
     template = "the snapshot of commit {commit} of stage {stage} cannot be saved: {reason}"
 
 
@@ -52,6 +54,15 @@ class AcceptorStateNotSaved(RunEvent):
     participant: str
     reason: str
     template = "{participant} cannot agree to a step until it can save its decisions: {reason}. Free disk space there"
+
+
+@event("disk", Severity.WARNING)
+class VotesInMemory(RunEvent):
+    """The Paxos acceptor state cannot be written. The participant votes on, and no process will take its place."""
+
+    participant: str
+    reason: str
+    template = "{participant} cannot save its decisions, and keeps them in memory: {reason}. Free disk space there"
 
 
 @event("disk")

@@ -522,7 +522,8 @@ class ShardSupervisor:
                 return
             operation = dataclasses.replace(operation, round=None)
             if len(self._saving) >= MAX_SAVING:
-                self._snapshot_failed(operation, "earlier snapshots are still being written")
+                why = "earlier snapshots are still being written"
+                self._add_event(SnapshotNotSaved(operation.commit, self._spec.stage.index, why, skipped=True))
                 return
             self._saving.add(operation)
         if isinstance(operation, effects.FinalizeStage):
@@ -712,6 +713,6 @@ def _exported(written: StateWritten) -> events.StateExported | events.StateNotEx
     try:
         if written.in_memory is not None:
             return events.StateExported(written.commit, LiveState(written.in_memory))
-        return events.StateExported(written.commit, ProvidedState(Path(written.path), is_snapshot=written.is_snapshot))
+        return events.StateExported(written.commit, ProvidedState(Path(written.path), keeps_name=written.keeps_name))
     except (OSError, ValueError) as error:
         return events.StateNotExported(written.commit, str(error))

@@ -25,13 +25,13 @@ PREFIX_BYTES = 16
 
 
 class ProvidedState:
-    """An open state file, of which others fetch blocks. It loses its name, unless it is a snapshot too. So its
-    space is free when this object or the process is gone.
+    """An open state file, of which others fetch blocks. It loses its name, unless it `keeps_name`, as a snapshot does.
+    So its space is free when this object or the process is gone.
 
     Raises DamagedError when the file cannot be read.
     """
 
-    def __init__(self, path: Path, *, is_snapshot: bool = False) -> None:
+    def __init__(self, path: Path, *, keeps_name: bool = False) -> None:
         index = read_index(path)
         self._size = index.files[0].size
         self._block_bytes = index.block_bytes
@@ -39,7 +39,7 @@ class ProvidedState:
         """The hash prefix of each block."""
         self._file = os.open(path, os.O_RDONLY)
         weakref.finalize(self, close_in_background, self._file).atexit = False
-        if not is_snapshot:
+        if not keeps_name:
             path.unlink()
 
     def read(self, block: int) -> Float32:

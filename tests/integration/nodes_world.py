@@ -77,14 +77,20 @@ class Started:
     answered_at: float
     is_warned: bool = False
     is_killed: bool = False
+    last_event: int = 0
+    may_restart: bool = True
+
+    def ban_restart(self):
+        self.may_restart = False
+        return True
 
 
 @dataclass(frozen=True)
 class Happening:
     at: float
     kind: str
-    """`add`, `kill`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh`, `kill-process`, `error` or
-    `full-disk`."""
+    """`add`, `kill`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh`, `kill-process`, `error`,
+    `kill-shards` or `full-disk`."""
     nodes: tuple[int, ...] = ()
     seconds: float = 0.0
 
@@ -166,7 +172,12 @@ class NodesWorld:
                 world.pause(home, what.seconds)
         elif what.kind == "kill-process" and homes[0].up:
             world.crash(homes[0])
-            world.kernel.after(what.seconds, world.restart, homes[0])
+            if self.started[homes[0].name].may_restart:
+                world.kernel.after(what.seconds, world.restart, homes[0])
+            else:
+                homes[0].gone = True
+        elif what.kind == "kill-shards" and homes[0].up and homes[0].shards is not None:
+            homes[0].inside(homes[0].shards.die)
         elif what.kind == "error" and homes[0].up:
             homes[0].inside(homes[0].runtime.fail, "its GPU has an ECC error")
         elif what.kind in ("cut", "cut-mesh"):
@@ -191,6 +202,7 @@ class NodesWorld:
                 self.world.crash(home, machine=node.is_off)
                 home.gone = True
             elif home.runtime is not None and home.up and self._reaches_head(node):
+                home.runtime.allow_votes_in_memory(one.ban_restart)
                 if not one.is_killed:
                     home.runtime.renew_lease(self.world.now + LEASE_S)
                 if node.ends_at < math.inf and not one.is_warned:
@@ -239,11 +251,14 @@ class NodesWorld:
 
     def _observe(self):
         watched = [one for one in self.started.values() if one.answered_at > -math.inf]
+        events = []
         for one in watched:
             if self._answers(one):
                 one.answered_at = self.now
                 runtime = one.home.runtime
-                answer = runtime.log.news(runtime.protocol, sys.maxsize, 0, sys.maxsize, sys.maxsize)
+                answer = runtime.log.news(runtime.protocol, sys.maxsize, 0, one.last_event, sys.maxsize)
+                for one.last_event, event in answer.events:
+                    events.append(event)
                 is_stopping = runtime.protocol is not None and runtime.protocol.context.peers.stopping
                 one.state = replace(
                     one.state,
@@ -260,7 +275,7 @@ class NodesWorld:
         present = [one for one in watched if self._answers(one) and one.state.phase not in ("left", "failed")]
         observer = max(present, key=lambda one: (one.state.is_member, one.state.view), default=None)
         status = observer.home.runtime.status() if observer is not None and self.now % 1 == 0 else None
-        return Observation(self._node_states(), [one.state for one in watched], status)
+        return Observation(self._node_states(), [one.state for one in watched], status, events)
 
     def _supervise(self):
         seen = self._observe()
@@ -278,8 +293,12 @@ class NodesWorld:
             if self.now >= due:
                 del self.starting[start]
                 is_possible = self._reaches_head(self.nodes[int(start.node)]) and self.recovery.may_grow
-                for name in names if is_possible else ():
-                    self.started[name] = Started(ParticipantState(name, start.node), self.world.arrive(name), self.now)
+                if is_possible and self.now < self.nodes[int(start.node)].full_until:  # its key cannot be written
+                    self.growth.failed_on(self.now, start.node)
+                elif is_possible:
+                    for name, stage in itertools.zip_longest(names, start.stages, fillvalue=-1):
+                        home = self.world.arrive(name, mesh=replace(self.spec.mesh, stage=stage))
+                        self.started[name] = Started(ParticipantState(name, start.node), home, self.now)
 
     def _tell(self, name, method, *arguments, **options):
         one = self.started[name]

@@ -23,6 +23,7 @@ from actors.run_events.storage import (
     AcceptorStateNotSaved,
     AcceptorStateSaved,
     RunStartNotSaved,
+    VotesInMemory,
 )
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.leader_messages import Heartbeat
@@ -80,6 +81,11 @@ class StableStorage:
         self._began = folder / BEGAN if folder is not None else None
         self._begun = self._reported = False
         self._unsaved: AcceptorState | None = None
+        self._problem = ""
+        """Why the disk has refused the newest state; empty if it has not."""
+        self.ban_restart: Callable[[], bool] = lambda: False
+        """Tries to ensure that no process follows this one, and returns whether it has. Votes then need no disk."""
+        self._is_last_process = False
         self._first_timeline = first_timeline
         with contextlib.suppress(OSError, ValueError):  # it is missing, or names no timeline
             if self._began is not None and int(self._began.read_text()) < first_timeline:
@@ -90,6 +96,11 @@ class StableStorage:
     def stale(self) -> bool:
         """Whether the disk lacks the newest acceptor state."""
         return self._unsaved is not None
+
+    @property
+    def why_votes_are_held(self) -> str:
+        """The disk's error, while `may_send` holds votes back because of it; empty otherwise."""
+        return "" if self._is_last_process else self._problem
 
     @property
     def is_copy(self) -> bool:
@@ -148,26 +159,31 @@ class StableStorage:
         try:
             self._acceptor.write(state)
         except AcceptorStaleError as error:
+            self._problem = str(error)
+            self._is_last_process = self._is_last_process or self.ban_restart()
             if not was_stale:
-                self._report(AcceptorStateNotSaved(self._name, str(error)))
+                event = VotesInMemory if self._is_last_process else AcceptorStateNotSaved
+                self._report(event(self._name, self._problem))
             return
         self._unsaved = None
+        self._problem = ""
         self.begin()  # before the first decision is sent: otherwise the next process would not read the state
         if was_stale:
             self._report(AcceptorStateSaved(self._name))
 
     def may_send(self, message: object) -> bool:
         """Whether the disk has all that a message binds this participant to. If not, the disk is tried again first."""
-        if self._unsaved is None:
+        if self._unsaved is None or self._is_last_process:
             return True
         if not (isinstance(message, BINDING) or (isinstance(message, Decided) and len(message.proof.votes) == 1)):
             return True  # a decision of several voters rests only on votes that were sent
         self.save(self._unsaved)
-        return not self.stale
+        return not self.why_votes_are_held
 
     def forget(self) -> None:
         """Delete the state after leaving the run. It does no harm if it stays: the view has removed this voter."""
         self._unsaved = None
+        self._problem = ""
         try:
             if self._acceptor is not None:
                 self._acceptor.delete()

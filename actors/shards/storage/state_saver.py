@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -28,6 +30,8 @@ from checkpoint.states.shared_state import StateMap
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from checkpoint.states.state_file import block_hashes, open_state, write_state
 from checkpoint.storage.atomic_file import delete_unfinished
+from sharding.anonymous_files import anonymous_file, can_open_anonymous_files
+from sharding.limits import available_memory
 from sharding.plan.memory import SNAPSHOT_PATIENCE_S
 
 if TYPE_CHECKING:
@@ -37,6 +41,8 @@ SNAPSHOT_BLOCK_BYTES = 1 << 20
 """The size of a snapshot's blocks, each of which has a hash."""
 HOLDER_PATIENCE_S = 60.0
 """A holder's update waits this long for its disk. Nobody needs it until the round's end."""
+OPEN_S = 60.0
+"""The control process has this long to open a state that was exported to memory."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +51,8 @@ class StateWritten:
 
     commit: int
     path: str
-    is_snapshot: bool = False
+    keeps_name: bool = False
+    """Whether the file must not be deleted once it is open: it is a snapshot, or has only a name in /proc."""
     in_memory: StateMap | None = None
     """Where it is if nothing had to be written."""
 
@@ -103,6 +110,9 @@ class StateSaver:
         """The tensors of the states that will be provided from memory."""
         self._unshared: object = None
         """Keeps the copy of the small tensors of the newest of them."""
+        self._exported = states_folder(spec) / "exported.state"
+        """The newest file for other replicas."""
+        self._has_disk_failed = False
         if rank == 0 and spec.folder:  # shards that were replaced during a save have left a file of the stage's size
             delete_unfinished(states_folder(spec), "*.state")
 
@@ -189,9 +199,10 @@ class StateSaver:
         if operation in self._views:
             return StateWritten(commit, "", in_memory=self._mapped(self._views.pop(operation)))
         if operation.timeline is None:
-            return StateWritten(commit, str(self.export(operation)))
+            path = self.export(operation)
+            return StateWritten(commit, str(path), keeps_name=path.is_relative_to("/proc"))
         self._save(operation, operation.timeline, self._chunk_bytes)
-        return StateWritten(commit, str(snapshot_folder(self._spec).path(operation.timeline, commit)), is_snapshot=True)
+        return StateWritten(commit, str(snapshot_folder(self._spec).path(operation.timeline, commit)), keeps_name=True)
 
     def _mapped(self, tensors: list[Any]) -> StateMap:
         from sharding.engine.shared_values import SharedValues  # the control process does without torch
@@ -222,18 +233,41 @@ class StateSaver:
             del self._tensors[operation]
         return self._exported
 
-    @property
-    def _exported(self) -> Path:
-        return states_folder(self._spec) / "exported.state"
+    def _exporting(self) -> contextlib.AbstractContextManager[BinaryIO]:
+        """Those who have asked in vain ask again. Memory then stands in for the disk, so that the stage can move."""
+        uses_memory = self._has_disk_failed and can_open_anonymous_files()
+        self._has_disk_failed = False
+        return self._exporting_to_memory() if uses_memory else self._exporting_to_disk()
 
     @contextlib.contextmanager
-    def _exporting(self) -> Iterator[BinaryIO]:
-        path = self._exported
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path.unlink(missing_ok=True)
-        with path.open("xb") as file:
-            path.chmod(0o600)
-            yield file
+    def _exporting_to_disk(self) -> Iterator[BinaryIO]:
+        path = self._exported = states_folder(self._spec) / "exported.state"
+        try:
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            path.unlink(missing_ok=True)
+            with path.open("xb") as file:
+                path.chmod(0o600)
+                yield file
+        except Exception:  # another rank's error has another class
+            self._has_disk_failed = True
+            with contextlib.suppress(OSError):
+                path.unlink()
+            raise
+
+    @contextlib.contextmanager
+    def _exporting_to_memory(self) -> Iterator[BinaryIO]:
+        nbytes = sum(TensorSlice.of(one).nbytes for one in self._engine.state_inventory())
+        if available_memory() < 2 * nbytes:  # an update meanwhile copies what is not written yet
+            raise OSError(errno.ENOMEM, "neither the disk nor the memory has room for it")
+        descriptor = anonymous_file("tessera-state")
+        self._exported = Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+        try:
+            with self._exported.open("wb") as file:
+                yield file
+        finally:
+            closing = threading.Timer(OPEN_S, os.close, [descriptor])
+            closing.daemon = True
+            closing.start()
 
     def _write(self, file: BinaryIO, tensors: Iterator[tuple[Any, Any]], block_bytes: int) -> None:
         write_state(file, self._spec.stage.index, self._engine.state_inventory(), tensors, block_bytes)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from actors.interface.status import RunPhase
 from actors.run_events.nodes import NodeLost, ParticipantFailed, ParticipantSilent
-from orchestrator.run.elastic.observation import Action, Dismiss, NodeState, Observation, ParticipantState, Start
+from orchestrator.run.elastic.node_health import NodeHealth
+from orchestrator.run.elastic.observation import Action, Dismiss, Kill, NodeState, Observation, ParticipantState, Start
 from sharding.config import LayoutConfig
 
 ABSENT_S = 8.0
@@ -20,6 +21,10 @@ VERDICT_S = 10.0
 """Ray may report an actor's death before the driver sees that its node is dead. Within this time, that is one loss."""
 AFTER_NOTICE_S = 20.0
 """A node gets no newcomer for this long after the end that it was warned of. Ray needs the time to notice that end."""
+SICK_S = 60.0
+"""A run that cannot train without a sick node waits this long for another one."""
+DISMISS_AGAIN_S = 30.0
+"""A process that restarts forgets that it was asked to leave."""
 
 # How long a node gets no newcomer after one has failed there. The time doubles with each further failure.
 FIRST_BACKOFF_S = 15.0
@@ -46,6 +51,10 @@ class Growth:
         """(Node, participant) -> when the participant was found dead on a node that seemed alive."""
         self._started_at: dict[str, float] = {}
         """When each node has last had a participant that was starting."""
+        self._health = NodeHealth()
+        self._admitted: set[str] = set()
+        """The participants that have been members, and so may have a stage's state."""
+        self._dismissed_at: dict[str, float] = {}
 
     @property
     def wanted(self) -> int:
@@ -65,6 +74,8 @@ class Growth:
     def launched(self) -> None:
         """The run has new participants."""
         self._going.clear()
+        self._admitted.clear()
+        self._dismissed_at.clear()
 
     def room(self, now: float, nodes: Mapping[str, NodeState]) -> dict[str, int]:
         """Return for each node that may get participants how many fit."""
@@ -107,6 +118,7 @@ class Growth:
         for node, names in lost.items():
             yield NodeLost(self._node_names.get(node, node), tuple(names))
         yield from self._note_silence(seen)
+        yield from self._note_health(now, seen)
         used = {one.node for one in seen.participants} | {node for node, _ in self._just_died}
         self._node_names = {node: name for node, name in self._node_names.items() if node in used}
         self._node_names |= {node: seen.nodes[node].name for node in used & seen.nodes.keys()}
@@ -123,11 +135,24 @@ class Growth:
                 self._told_silent.add(name)
                 yield ParticipantSilent(name, seen.nodes[one.node].name)
 
+    def _note_health(self, now: float, seen: Observation) -> Iterator[Action]:
+        yield from self._health.note(now, seen)
+        staying = [one for one in seen.participants if one.name not in self._going]
+        self._admitted = {one.name for one in staying if one.is_member or one.name in self._admitted}
+        if len({one.stage for one in staying} - {-1}) >= self._stages:
+            for node in self._health.sick:
+                self._avoided_until[node] = max(self._avoided_until.get(node, now), now + SICK_S)
+        for one in staying:
+            if one.node in self._health.sick and one.name not in self._admitted and one.phase != RunPhase.STARTING:
+                self._going.add(one.name)
+                yield Kill(one.name)
+
     def failed_on(self, now: float, node: str) -> None:
         """A participant could not start or work on a node, perhaps because of that node."""
         if self._avoided_until.get(node, -math.inf) <= now:  # several on one node fail together
             self._avoided_until[node] = now + min(MAX_BACKOFF_S, FIRST_BACKOFF_S * 2 ** min(self._failures[node], 16))
             self._failures[node] += 1
+            self._health.start_failed(now)
 
     def handle(self, now: float, seen: Observation, starting: Mapping[Start, Sequence[str]]) -> Iterator[Action]:
         """Yield the participants to start or dismiss. `starting`: the starts under way, with their names."""
@@ -135,10 +160,12 @@ class Growth:
         staying = [one for one in seen.participants if one.name not in counted]
         present = [one for one in staying if one.silent_s < ABSENT_S]
         workers = [one for one in present if not one.is_spare]
-        lacking_workers = self._workers - len(workers) - sum(start.workers for start in starting)
-        lacking_spares = self._spares - (len(present) - len(workers)) - sum(start.spares for start in starting)
-        yield from self._dismiss_surplus(workers, self._workers)
-        yield from self._dismiss_surplus([one for one in present if one.is_spare], self._spares)
+        spares = [one for one in present if one.is_spare]
+        lacking_workers = self._workers - self._count_healthy(workers) - sum(start.workers for start in starting)
+        lacking_spares = self._spares - self._count_healthy(spares) - sum(start.spares for start in starting)
+        yield from self._dismiss_surplus(now, workers, self._workers)
+        yield from self._dismiss_surplus(now, spares, self._spares)
+        yield from self._dismiss_again(now, seen)
 
         self._started_at = {node: at for node, at in self._started_at.items() if now - at < SETTLE_S}
         self._started_at |= {start.node: now for start in starting}
@@ -149,16 +176,42 @@ class Growth:
         for_workers = _spread(lacking_workers, room, load)
         for_spares = _spread(lacking_spares, room, load)
         self.lacking = max(0, lacking_workers) + max(0, lacking_spares) - for_workers.total() - for_spares.total()
+        wishes = self._without_successor(workers, starting)
+        if lacking_workers > len(wishes):  # a stage that has lost a replica comes first
+            wishes = []
         for node in sorted(for_workers | for_spares):
             self._started_at[node] = now
-            yield Start(node, for_workers[node], for_spares[node])
+            yield Start(node, for_workers[node], for_spares[node], tuple(wishes[: for_workers[node]]))
+            del wishes[: for_workers[node]]
 
-    def _dismiss_surplus(self, participants: Sequence[ParticipantState], wanted: int) -> Iterator[Action]:
-        """A silent participant has returned after it was replaced. The newest of the largest stage makes way."""
+    def _count_healthy(self, participants: Sequence[ParticipantState]) -> int:
+        return sum(one.node not in self._health.sick for one in participants)
+
+    def _without_successor(self, workers: Sequence[ParticipantState], starting: Iterable[Start]) -> list[int]:
+        """Return the stage of each worker on a sick node for which no newcomer is on its way."""
+        stages = Counter(one.stage for one in workers if one.node in self._health.sick and one.stage >= 0)
+        stages -= Counter(one.stage for one in workers if one.name not in self._admitted)
+        stages -= Counter(stage for start in starting for stage in start.stages)
+        return sorted(stages.elements())
+
+    def _dismiss_again(self, now: float, seen: Observation) -> Iterator[Action]:
+        living = {one.name for one in seen.participants if not one.is_dead and one.phase != RunPhase.LEFT}
+        self._dismissed_at = {name: at for name, at in self._dismissed_at.items() if name in living}
+        for name, dismissed_at in self._dismissed_at.items():
+            if now - dismissed_at >= DISMISS_AGAIN_S:
+                self._dismissed_at[name] = now
+                yield Dismiss(name)
+
+    def _dismiss_surplus(self, now: float, participants: Sequence[ParticipantState], wanted: int) -> Iterator[Action]:
+        """A sick node's successor is ready, or a silent participant has returned after it was replaced.
+
+        One on a sick node makes way, and otherwise the newest of the largest stage.
+        """
         if len(participants) > wanted and all(one.is_member and not one.silent_s for one in participants):
             sizes = Counter(one.stage for one in participants)
-            surplus = max(reversed(participants), key=lambda one: sizes[one.stage])
+            surplus = max(reversed(participants), key=lambda one: (one.node in self._health.sick, sizes[one.stage]))
             self._going.add(surplus.name)
+            self._dismissed_at[surplus.name] = now
             yield Dismiss(surplus.name)
 
 

@@ -69,22 +69,24 @@ class Newcomers:
         known = self._stages | {name: stage for name, stage in stages.items() if stage >= 0}
         self._stages = {name: stage for name, stage in known.items() if name in names}
 
-    def _likely_stage(self, name: str) -> int:
+    def _likely_stage(self, name: str, wish: int) -> int:
         sizes = Counter(self._stages.values())
-        self._stages[name] = min(range(self._config.layout.stages), key=sizes.__getitem__)
+        self._stages[name] = wish if wish >= 0 else min(range(self._config.layout.stages), key=sizes.__getitem__)
         return self._stages[name]
 
     def start(self, start: Start, node_name: str, taken: Collection[str], guides: list[LaunchedParticipant]) -> None:
         """Begin a start. Its participants get none of the `taken` names, and find the mesh through `guides`."""
         specs = (newcomer_spec(self._config, self._report, number) for number in self._numbers)
         unused = itertools.islice((spec for spec in specs if spec.name not in taken), start.workers + start.spares)
+        wishes = dict(enumerate(start.stages))
         chosen = [
             replace(
                 spec,
                 spare=place >= start.workers,
                 is_supervised=True,
                 node=start.node,
-                likely_stage=self._likely_stage(spec.name),
+                likely_stage=self._likely_stage(spec.name, wishes.get(place, -1)),
+                mesh=replace(spec.mesh, stage=wishes.get(place, spec.mesh.stage)),
             )
             for place, spec in enumerate(unused)
         ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from actors.interface.status import MeshStatus
+from actors.interface.status import Event, MeshStatus
 from actors.run_events.base import RunEvent
 
 
@@ -51,6 +51,8 @@ class Observation:
     participants: Sequence[ParticipantState]
     status: MeshStatus | None
     """The run as a participant has just described it; None if none has."""
+    events: Sequence[Event] = ()
+    """What the participants have reported since the last look."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,8 @@ class Start:
     node: str
     workers: int
     spares: int = 0
+    stages: tuple[int, ...] = ()
+    """The stages that the first workers ask for, as successors. The mesh chooses for the others."""
 
 
 @dataclass(frozen=True)

@@ -156,7 +156,8 @@ class Supervisor:
             self._looked_at = now
             self._machines = machines()
         self._status = status or self._status
-        seen = Observation(self._nodes(), [_state(one, now) for one in polled], status)
+        events = [event for one in polled for event in one.events]
+        seen = Observation(self._nodes(), [_state(one, now) for one in polled], status, events)
         self._report_silent_nodes(seen, polled)
         for event, node in self._newcomers.news():
             self._telemetry.report(event)
@@ -206,7 +207,7 @@ class Supervisor:
                 taken = {*by_name, *(one.name for one in (self._status.participants if self._status else ()))}
                 self._newcomers.start(action, self._nodes()[node].name, taken, answering)
             case Dismiss(name):
-                by_name[name].actor.leave.remote("a participant that it has replaced is back")
+                by_name[name].actor.leave.remote("another participant has taken its place")
             case Kill(name):
                 by_name[name].kill()
             case Forget(name):

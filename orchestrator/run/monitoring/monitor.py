@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import ray
 
 from actors.interface.spec import MIN_TIMEOUT_S
-from actors.interface.status import MeshStatus, PollAnswer
+from actors.interface.status import Event, MeshStatus, PollAnswer
 from actors.run_events.driver import ParticipantAnswers, ParticipantLost
 from actors.run_events.nodes import NodeEnding
 from actors.run_events.run_end import RunStopping
@@ -84,6 +84,8 @@ class PolledParticipant:
     """The notice that it has had of its node's end."""
     end_reason: str = ""
     """Why it has failed, or stops the run."""
+    events: list[Event] = field(default_factory=list)
+    """Those that the newest round of polls has brought."""
 
     @property
     def is_answering(self) -> bool:
@@ -250,6 +252,7 @@ class RunMonitor:
         now = time.monotonic()
         self._excuse_sleep(now)
         for participant in self._polled:
+            participant.events = []
             if participant.is_due(now):
                 participant.polled_at = now
                 actor = participant.launched.actor
@@ -323,6 +326,7 @@ class RunMonitor:
             self._telemetry.decided(proven)
         for number, event in answer.events:
             participant.last_event = number
+            participant.events.append(event)
             if event.name == RunStopping.__name__:
                 participant.is_stopping = True
                 participant.end_reason = answer.failure or event.data.get("reason", "")

@@ -105,7 +105,7 @@ def test_a_state_is_provided_from_memory_with_the_bytes_of_its_file_also_during_
     home, holder = after_rounds(tmp_path, 1)
     live = LiveState(home.do(effects.ExportState(1, is_live=True)).in_memory)
     home.part(1)
-    file = ProvidedState(Path(holder.do(effects.ExportState(1, timeline=0)).path), is_snapshot=True)
+    file = ProvidedState(Path(holder.do(effects.ExportState(1, timeline=0)).path), keeps_name=True)
     assert live.hashes == file.hashes and not list((tmp_path / "home").rglob("*.state"))
     assert all(live.read(block).tobytes() == file.read(block).tobytes() for block in range(len(file.hashes)))
     assert len(holder.snapshots.files_of(0, 1)) == 1

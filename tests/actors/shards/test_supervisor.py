@@ -340,7 +340,7 @@ def test_a_slow_disk_does_not_fill_the_memory_with_snapshots(spec: ParticipantSp
 
     asyncio.run(scene())
     reason = "earlier snapshots are still being written"
-    assert said == [SnapshotNotSaved(commit, 0, reason) for commit in (MAX_SAVING, MAX_SAVING + 1)]
+    assert said == [SnapshotNotSaved(commit, 0, reason, skipped=True) for commit in (MAX_SAVING, MAX_SAVING + 1)]
 
 
 class Faulty(Group):

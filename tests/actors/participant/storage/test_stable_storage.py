@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from actors.participant.storage.stable_storage import BEGAN, StableStorage
 from actors.run_events.base import RunEvent
-from actors.run_events.storage import AcceptorStateNotDeleted, RunStartNotSaved
+from actors.run_events.storage import AcceptorStateNotDeleted, AcceptorStateNotSaved, RunStartNotSaved
 from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.messages import Accepted
 
 DECISION = Decision(4, 2, (Voter("aa", 3, "one", 0),), 7)
 VOTE = AcceptorState(3, 1, 5, 2, Proposal(2, DECISION), DECISION, ())
@@ -63,6 +65,16 @@ def test_a_run_that_began_on_a_full_disk_leaves_no_vote_to_the_next(
     assert kept.began
     kept.save(VOTE)
     assert StableStorage(tmp_path, "run", "one", pytest.fail, first_timeline=1).acceptor_state() is None
+
+
+def test_votes_need_no_disk_once_no_process_can_follow(tmp_path: Path) -> None:
+    kept, said = storage(tmp_path / "missing")
+    answers = [False, False, True]
+    kept.ban_restart = lambda: answers.pop(0)
+    kept.save(VOTE)
+    vote = mock.Mock(Accepted)
+    assert [kept.may_send(vote) for _ in range(3)] == [False, True, True]
+    assert [type(event) for event in said] == [AcceptorStateNotSaved] and not kept.why_votes_are_held
 
 
 def test_without_a_folder_nothing_is_saved() -> None:
