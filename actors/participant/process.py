@@ -40,6 +40,7 @@ from actors.participant.node_watch import watch_node
 from actors.participant.preemption import CLOUDS, POLL_INTERVAL_S, PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.processor_watch import ProcessorWatch, read_times
+from actors.participant.ray_head_store import RayHeadStore
 from actors.participant.restart_ban import ban_restart, is_restart_banned
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
@@ -312,6 +313,7 @@ class ParticipantProcess:
             broken=self._restart,
             capacity=capacity,
             machine=_machine_id(),
+            head=RayHeadStore(spec, self._authority) if spec.is_supervised else None,
         )
         if not self._waits_for_ticket:  # otherwise it listens at single addresses, and could not follow to another one
             _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)

@@ -39,6 +39,7 @@ from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.decision_history import DecisionHistory
 from actors.participant.event_log import EventLog
 from actors.participant.extension import FoundersWait, ParticipantCrypto, ParticipantExtension, ParticipantParts
+from actors.participant.head_decisions import HeadStore
 from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.live_source import LiveSource
 from actors.participant.node_keeping import NodeKeeping
@@ -125,6 +126,7 @@ class ParticipantRuntime:
             process then has to restart. None: such errors are only raised.
         capacity: the `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any.
         machine: see `ParticipantParts`.
+        head: what a supervised participant shares with the others at Ray's head.
     """
 
     def __init__(
@@ -140,7 +142,9 @@ class ParticipantRuntime:
         broken: Callable[[StateInDoubt], None] | None = None,
         capacity: int = 0,
         machine: str = "",
+        head: HeadStore | None = None,
     ) -> None:
+        self._head = head
         self._on_broken = broken
         self._in_doubt = False
         self.log = event_log
@@ -360,6 +364,7 @@ class ParticipantRuntime:
             self._serve,
             self._spawn,
             self.handle,
+            self._head,
         )
         steps = self._steps = StepDriver(
             protocol, executor, self._storage, self._clock, self._faults, self._broken, self._steps_settled

@@ -18,10 +18,12 @@ from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import PeerLinks
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.event_log import EventLog
+from actors.participant.head_decisions import HeadStore, store_decision
 from actors.participant.node_keeping import NodeKeeping
 from actors.participant.storage.stable_storage import StableStorage
 from actors.run_events.participant import ShardsSlow
 from actors.shards.supervisor import ShardSupervisor
+from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.protocol import StepProtocol
 from actors.steps.shared import effects, events
 from actors.steps.shared.effects import Offload
@@ -171,6 +173,8 @@ class EffectExecutor:
     """Runs a task until the participant closes."""
     tell: Callable[[events.Event], None]
     """Takes events for the protocol."""
+    head: HeadStore | None = None
+    """Breaks ties between the sides of a supervised run."""
 
     def __post_init__(self) -> None:
         self._offloader = Offloader(self.spawn, self.tell)
@@ -199,6 +203,8 @@ class EffectExecutor:
                 self.shards.restart(reason, is_planned=is_planned)
             case effects.DeleteSnapshot(timeline, commit):
                 self.shards.delete_snapshot(timeline, commit)
+            case effects.StoreDecision(proven):
+                self.spawn(self._store_decision(proven))
             case effects.ListCheckpoints():
                 self.spawn(self.checkpoints.list_whole())
             case effects.FinalizeStage() if self.checkpoints.keeping is not None:
@@ -247,6 +253,10 @@ class EffectExecutor:
                 self.event_log.finished()
             case _:
                 self.shards.execute(effect)
+
+    async def _store_decision(self, proven: ProvenDecision) -> None:
+        assert self.head is not None, "a supervised participant has a head"
+        self.tell(events.DecisionStored(await store_decision(self.head, proven)))
 
     def _depart(self, reason: str) -> None:
         """Leave the mesh, because this participant is not in the committed view any more, or switches off."""

@@ -81,7 +81,7 @@ class RunningSmaller(RunEvent):
 
 @event("node")
 class GoingOnWithout(RunEvent):
-    """Half of the voters are lost, and the driver has signed their removal."""
+    """The run has lost its quorum, and the driver has signed the removal of the lost voters."""
 
     participants: tuple[str, ...]
     template = "the run goes on without {participants}"

@@ -17,6 +17,7 @@ from actors.messaging.receiver import Receiver
 from actors.messaging.registry import build_registry
 from actors.participant.event_log import EventLog
 from actors.participant.extension import ParticipantCrypto
+from actors.participant.head_decisions import HeadStore
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.shards.supervisor import MakeShards
@@ -62,6 +63,8 @@ class Home:
     """Generations of the participant whose votes were lost with the disk."""
     gone: bool = False
     """Whether it never starts again: its process left, ended with the run, or was killed for good."""
+    head: HeadStore | None = None
+    """What it reaches at Ray's head, in a supervised run."""
     loop: ProcessLoop | None = None
     runtime: ParticipantRuntime | None = None
     transport: MemoryTransport | None = None
@@ -145,7 +148,7 @@ def start(
         )
         endpoint = Endpoint(transport, receiver, await transport.listen("", 0))
         runtime = home.runtime = ParticipantRuntime(
-            home.spec, endpoint, crypto, event_log, make_shards, clock, rng, make_faults
+            home.spec, endpoint, crypto, event_log, make_shards, clock, rng, make_faults, head=home.head
         )
         runtime.start(first)
         lifetime = ProcessLifetime(loop.time())

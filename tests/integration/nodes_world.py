@@ -13,6 +13,7 @@ the reference's. This world adds what holds between launches:
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import math
@@ -21,7 +22,7 @@ import sys
 import tempfile
 from collections import Counter
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 
 from actors.interface.node_loss import LEASE_S
 from actors.participant.node_warning import leave_in_time
@@ -45,6 +46,7 @@ from tests.worlds.seeds import parser, run_seeds
 from tests.worlds.trace import Trace
 
 TICK_S = 0.25
+HEAD_DELAY_S = 0.002
 WITHOUT_HEAD_S = 60.0
 """After this time without its head, Ray ends a node."""
 SETTLE_S = 2500.0
@@ -66,6 +68,37 @@ class Node:
     """The deadline of its drain."""
     full_until: float = 0.0
     """Until then its disk takes no write."""
+
+
+class HeadLink:
+    """A node's way to the `values` at Ray's head. Each request, and each answer, is lost while it is cut off."""
+
+    def __init__(self, values, reaches_head):
+        self._values = values
+        self._reaches_head = reaches_head
+
+    async def _call(self, request):
+        await self._travel()
+        answer = request()
+        await self._travel()
+        return answer
+
+    async def _travel(self):
+        await asyncio.sleep(HEAD_DELAY_S)
+        if not self._reaches_head():
+            raise ConnectionError("the head is out of reach")
+
+    async def add(self, number, value):
+        await self._call(lambda: self._values.setdefault(number, value))
+
+    async def numbers(self):
+        return await self._call(lambda: list(self._values))
+
+    async def get(self, number):
+        return await self._call(lambda: self._values.get(number))
+
+    async def delete(self, number):
+        await self._call(lambda: self._values.pop(number, None))
 
 
 @dataclass
@@ -241,9 +274,14 @@ class NodesWorld:
         self.world.may_end = True
         self.growth.launched()
         self.recovery = Recovery(spec)
+        self.head_values = {}
         for home, node in zip(self.world.homes.values(), places, strict=False):
-            state = ParticipantState(home.name, node, stage=home.spec.stage.index)
-            self.started[home.name] = Started(state, home, self.now)
+            self._place(home, node)
+
+    def _place(self, home, node):
+        home.head = HeadLink(self.head_values, partial(self._reaches_head, self.nodes[int(node)]))
+        state = ParticipantState(home.name, node, stage=home.spec.stage.index)
+        self.started[home.name] = Started(state, home, self.now)
 
     def _answers(self, one):
         is_there = one.home.up and one.home.runtime is not None and not one.is_killed
@@ -296,9 +334,8 @@ class NodesWorld:
                 if is_possible and self.now < self.nodes[int(start.node)].full_until:  # its key cannot be written
                     self.growth.failed_on(self.now, start.node)
                 elif is_possible:
-                    for name, stage in itertools.zip_longest(names, start.stages, fillvalue=-1):
-                        home = self.world.arrive(name, mesh=replace(self.spec.mesh, stage=stage))
-                        self.started[name] = Started(ParticipantState(name, start.node), home, self.now)
+                    for name in names:
+                        self._place(self.world.arrive(name), start.node)
 
     def _tell(self, name, method, *arguments, **options):
         one = self.started[name]

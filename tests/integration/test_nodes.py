@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from actors.interface.node_loss import LEASE_S
 from actors.participant.preemption import CLOUDS, POLL_INTERVAL_S
 from orchestrator.run.elastic import recovery
 from tests.effort import by_effort
 from tests.integration import nodes_world
-from tests.integration.nodes_world import Happening, NodesWorld
+from tests.integration.nodes_world import Happening, HeadLink, NodesWorld
 from tests.worlds.trace import Violation
 
 pytestmark = pytest.mark.slow
@@ -36,7 +37,7 @@ def test_one_of_two_replicas_goes_on_before_ray_has_noticed_the_death(tmp_path):
 
 def test_the_loss_of_a_node_with_half_of_the_voters_needs_no_restart(tmp_path):
     outcome = NodesWorld(3, tmp_path, 2, 2, slots=2).play([Happening(5, "kill", (0,))])
-    assert names(outcome) == ["NodeLost", "GoingOnWithout"]
+    assert names(outcome) == ["GoingOnWithout", "ParticipantSilent", "ParticipantSilent", "NodeLost"]
     assert (outcome.members, outcome.restarts) == ([0, 1], [])
 
 
@@ -55,16 +56,69 @@ def test_a_replaced_participant_that_returns_is_one_too_many(tmp_path):
     assert len(world.started) == 4
 
 
-def test_a_cut_off_majority_stops_before_the_rest_goes_on(tmp_path):
+def processes(world):
+    return {name: one.home.runtime for name, one in world.started.items() if one.home.runtime is not None}
+
+
+def rollbacks(world):
+    decisions = world.world.invariants.decisions
+    return decisions[max(decisions)].rollbacks
+
+
+@pytest.mark.parametrize("kind", ["kill", "freeze", "cut"])
+@pytest.mark.parametrize(("stages", "replicas", "lost"), [(1, 3, (0, 1)), (2, 3, (0, 1, 3, 4)), (1, 12, range(1, 12))])
+def test_the_survivors_of_a_lost_majority_go_on_in_place(tmp_path, kind, stages, replicas, lost):
+    world = NodesWorld(5, tmp_path, stages, replicas, steps=20)
+    while world.reached < 3:
+        world.tick()
+    before = processes(world)
+    outcome = world.play([Happening(0, kind, tuple(lost), 500.0)])
+    assert (outcome.restarts, rollbacks(world)) == ([], ())
+    survivors = {name: runtime for name, runtime in processes(world).items() if runtime.phase() == "finished"}
+    assert len(survivors) == stages * replicas - len(lost)
+    assert survivors.items() <= before.items()
+
+
+def test_the_survivors_do_not_wait_for_rays_verdict_or_for_a_lease(tmp_path):
+    world = NodesWorld(5, tmp_path, 1, 5, compute_s=0.05, steps=200)
+    while world.reached < 3:
+        world.tick()
+    world.happen(Happening(0, "kill", (0, 1, 2)))
+    commit = world.reached
+    while world.reached < commit + 3:
+        world.tick()
+    assert not any(node.is_dead for node in world.nodes)
+    assert world.now - world.nodes[0].seen_at < LEASE_S / 2
+    world.world.close()
+
+
+def test_a_majority_that_is_cut_off_would_fork_the_run_if_it_had_a_head_of_its_own(tmp_path):
     world = NodesWorld(5, tmp_path, 1, 3, steps=80)
-    [(why, _)] = world.play([Happening(3, "cut", (0, 1), 500.0)]).restarts
-    assert why == "The run has lost 2 of its 3 participants"
+    for one in list(world.started.values())[:2]:
+        one.home.head = HeadLink({}, lambda: True)
+    with pytest.raises(Violation, match="another decision for slot"):
+        world.play([Happening(3, "cut", (0, 1), 500.0)])
 
 
-def test_without_leases_that_majority_forks_the_run(tmp_path, monkeypatch):
+def test_an_undisturbed_run_leaves_the_head_alone(tmp_path):
+    world = NodesWorld(5, tmp_path, 2, 2, steps=10)
+    world.play([])
+    assert world.head_values == {}
+
+
+def test_of_two_halves_that_both_reach_the_head_one_goes_on(tmp_path):
+    outcome = NodesWorld(5, tmp_path, 1, 4, steps=20).play([Happening(3, "cut-mesh", (0, 1), 5000.0)])
+    assert outcome.restarts == []
+    assert "GoingOnWithout" in names(outcome)
+
+
+def test_without_leases_participants_that_are_cut_off_would_train_beside_their_restart(tmp_path, monkeypatch):
     monkeypatch.setattr(nodes_world, "LEASE_S", 10 * recovery.FENCE_S)
+    world = NodesWorld(5, tmp_path, 1, 2, steps=200, compute_s=1.0)
+    for node in world.nodes:
+        node.verdict_s = 10.0
     with pytest.raises(Violation, match="has forked"):
-        NodesWorld(5, tmp_path, 1, 3, steps=200).play([Happening(3, "cut", (0, 1), 500.0)])
+        world.play([Happening(1, "cut", (0, 1), 500.0), Happening(4, "add")])
 
 
 def test_a_drained_only_replica_hands_its_stage_to_a_new_node(tmp_path):

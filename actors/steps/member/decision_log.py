@@ -19,6 +19,7 @@ from actors.steps.consensus.messages import Accepted, Decided, DecisionRequest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.member.departure import Departure
 from actors.steps.member.leader import Leader
+from actors.steps.member.tie_break import TieBreak
 from actors.steps.rounds.commit_proposal import with_own_part
 from actors.steps.shared.checkpoint_rules import has_store
 from actors.steps.shared.effects import Committed, DecisionTaken, Finished, ServeStage
@@ -49,6 +50,8 @@ class DecisionLog(Part):
         self._leader = leader
         self._departure = departure
         self._check = DecisionCheck(context)
+        self._tie_break = TieBreak(context, self._announce)
+        self.helpers = (self._tie_break,)
         self._lacks_voters = False
         """Whether users were last told that the view cannot tolerate its liars."""
 
@@ -60,6 +63,10 @@ class DecisionLog(Part):
         else:
             self._note_tolerance()
             self._context.everyone.slot_begun()
+
+    def decided(self, change: DecisionChange) -> None:
+        """Pass the hook on."""
+        self._tie_break.decided(change)
 
     def peer_up(self, peer: str) -> None:
         """Ask a peer that has become reachable for the decisions that this participant has missed."""
@@ -95,9 +102,11 @@ class DecisionLog(Part):
             return
         if context.paxos.on_accepted(peer, message) is not None:
             proof = context.proofs.prove(context.view, message.ballot, proposer.accepted_by)
-            decided = Decided(proposal, proof)
-            self._leader.announce(decided)
-            self.take(decided)
+            self._tie_break.accepted(Decided(proposal, proof), proposer.accepted_by)
+
+    def _announce(self, decided: Decided) -> None:
+        self._leader.announce(decided)
+        self.take(decided)
 
     @on_message(Decided)
     def learned(self, peer: str, message: Decided) -> None:

@@ -9,6 +9,7 @@ from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.consensus.proof import named
 from actors.steps.member.leader import Leader
+from actors.steps.member.tie_break import has_guests
 from actors.steps.rounds.phases import LeaderPhase
 from actors.steps.shared.effects import PeerAbsent
 from actors.steps.shared.hooks import DecisionChange
@@ -239,7 +240,8 @@ class Quorum(Part):
         context = self._context
         view = self._context.view
         removed = named(view, message)
-        if context.finished or view.number <= 0 or removed <= view.removed:
+        is_outdated = message.view_number != view.number and self._needs_new_removal
+        if context.finished or view.number <= 0 or removed <= view.removed or is_outdated:
             context.ignore("a removal of voters for another view, or one that is known")
             return False
         if not context.proofs.owner_signed(message):
@@ -260,6 +262,11 @@ class Quorum(Part):
         self._repeat_later()
         return True
 
+    @property
+    def _needs_new_removal(self) -> bool:
+        """A driver's removal for an earlier view may have counted on Ray's head, which a guest does not ask."""
+        return self._context.setup.is_supervised and has_guests(self._context)
+
     def _repeat_later(self) -> None:
         context = self._context
         if context.view.removed:
@@ -278,7 +285,7 @@ class Quorum(Part):
         view = self._context.view
         before = change.view_before
         stay = {peer for peer in before.removed if view.member(peer) and view.member(peer) == before.member(peer)}
-        if not context.has_quorum:
+        if not context.has_quorum and (view.number == before.number or not self._needs_new_removal):
             context.paxos.remove_voters(frozenset(stay))
         if not context.view.removed:
             context.proofs.removals = ()

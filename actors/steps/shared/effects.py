@@ -281,6 +281,13 @@ class CommitCheckpoint:
 
 
 @dataclass(frozen=True)
+class StoreDecision:
+    """Store a decision at Ray's head, unless that has one for its slot; answered by `DecisionStored`."""
+
+    proven: ProvenDecision
+
+
+@dataclass(frozen=True)
 class ListCheckpoints:
     """List the checkpoints in the run's store; answered by `CheckpointsListed`."""
 
@@ -547,6 +554,7 @@ Effect = (
     | SaveAcceptorState
     | DeleteSnapshot
     | CommitCheckpoint
+    | StoreDecision
     | ListCheckpoints
     | RecordHoldings
     | RestartShards

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Any
 
+from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.shared.arrays import Chunk, Float32, KeptGradient
 from actors.steps.shared.endpoints import Endpoint
 from actors.steps.shared.shard_jobs import ChunkSource, Job, NotFinite, PartFailure, Tensors, TokensOf
@@ -351,6 +352,13 @@ class KeysNotGiven:
 
 
 @dataclass(frozen=True)
+class DecisionStored:
+    """Ray's head has a decision for the slot, or for a later one."""
+
+    newest: ProvenDecision
+
+
+@dataclass(frozen=True)
 class CheckpointsListed:
     """The checkpoints in the run's store."""
 
@@ -540,6 +548,7 @@ Event = (
     | Resumed
     | OffloadDone
     | SnapshotsListed
+    | DecisionStored
     | CheckpointsListed
     | KeysNotGiven
     | CheckpointCommitted

@@ -1,15 +1,12 @@
 """Decides how a run goes on when it has lost more than its participants can repair. Pure.
 
-    one voter of two is silent ───────────────────────> remove it
-    half of the voters are dead ──their leases end────> remove them
-    more than half are dead ──────the others save─────┐
+    voters are lost, however many ────────────────────> remove them; see `quorum.py`
+    the others cannot go on ──────they save───────────┐
     a stage's last replica is warned ──it saves───────┼──all leases end──> restart from the newest checkpoint
     a stage's last replica is dead ───────────────────┘
 
-A node that Ray has declared dead may only be cut off, so none of this may let two groups train. Half of the voters are
-no quorum, so whatever was decided has a vote among the others. One voter can even be removed while it lives, since each
-quorum with it overlaps each one without it, as in Raft's changes of a single server. More than half may have trained on
-by themselves. So the run then gets a new timeline and new participants, once the old ones have lost their leases.
+A node that Ray has declared dead may only be cut off, and its participants may train on. So a restart gets a new
+timeline and new participants only once the old ones have lost their leases.
 """
 
 from __future__ import annotations
@@ -19,8 +16,7 @@ from collections.abc import Iterator, Sequence
 
 from actors.interface.node_loss import LEASE_S
 from actors.interface.spec import ParticipantSpec, step_setup
-from actors.interface.status import MeshStatus, RunPhase, VoteStatus
-from actors.run_events.nodes import GoingOnWithout
+from actors.interface.status import MeshStatus, RunPhase
 from actors.run_events.run_end import RESTART
 from actors.steps.recovery.deadlines import longest_stop_s
 from orchestrator.run.elastic.observation import (
@@ -30,22 +26,20 @@ from orchestrator.run.elastic.observation import (
     Kill,
     Observation,
     ParticipantState,
-    RemoveVoters,
     Restart,
     StopForRestart,
 )
+from orchestrator.run.elastic.quorum import Losses, QuorumRepair, lacks_quorum
 from sharding.train_config import LostStagePolicy
 
 FENCE_S = 1.1 * LEASE_S
 """After a participant's death, the time until its lease has certainly ended. Its clock may be a little slower."""
-SILENT_S = 0.5
-"""One of two voters is not waited for once it owes the driver an answer for this long, and its peer has lost it."""
 HUNG_S = 120.0
 """A participant that is silent for this long is ended, although Ray counts its node as alive."""
 STOP_S = 20.0
 """The same once the run is being stopped for a restart."""
 REPEAT_S = 2.0
-"""The time after which an order is sent again. A voter refuses a removal until it has noticed the loss itself."""
+"""The time after which an order is sent again."""
 ENDED = (RunPhase.FINISHED, RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED)
 
 # How long a run may be paused after a death, while its participants load or fetch their state.
@@ -74,10 +68,7 @@ class Recovery:
         """That of the last holder that has failed."""
         self._view = -1
         """The newest view that any participant has reported."""
-        self._first_commit: int | None = None
-        self._has_seen_step = not has_attached
-        """Until then, an earlier driver may have signed a removal whose side goes on without being seen."""
-        self._removal: RemoveVoters | None = None
+        self._quorum = QuorumRepair(self._stages, has_attached=has_attached)
         self._sent_at = -math.inf
         self._paused_since = math.inf
         self._is_error = False
@@ -137,11 +128,8 @@ class Recovery:
                     self._failure = one.end_reason if one.phase == RunPhase.FAILED else ""
         self._view = max([self._view, *(one.view for one in seen.participants)])
         if (status := seen.status) is not None and status.committed_view > 0:
-            if self._first_commit is None:
-                self._first_commit = status.commit
-            self._has_seen_step |= status.commit > self._first_commit
             has_lost = any(vote.lost for vote in status.votes) or bool(self._dead_since)
-            is_paused = has_lost and (status.phase == RunPhase.PAUSED or _lacks_quorum(status))
+            is_paused = has_lost and (status.phase == RunPhase.PAUSED or lacks_quorum(status))
             self._paused_since = min(self._paused_since, now) if is_paused else math.inf
             self._note_members(now, status, {one.name for one in seen.participants})
 
@@ -177,49 +165,14 @@ class Recovery:
             yield Fail(f"all replicas of stage {stages} are lost, and train.on_stage_lost=stop ends the run")
 
     def _restore_quorum(self, now: float, status: MeshStatus, living: Sequence[ParticipantState]) -> Iterator[Action]:
+        fenced = frozenset(name for name in self._dead_since if self._is_fenced(now, name))
+        losses = Losses({one.name: one for one in living}, frozenset(self._dead_since), fenced, self._holders)
         if now - self._paused_since > self._stuck_s and self._dead_since:
             self._stop(now, "The remaining participants cannot continue", save=True)
-        if self.why_restarting or not _lacks_quorum(status):
-            return
-        lost = [vote for vote in status.votes if vote.lost]
-        dead = [vote for vote in lost if vote.name in self._dead_since]
-        may_remove = self._may_remove(status, lost)
-        if may_remove and len(lost) == 1 and self._is_dispensable(lost[0].name, status.observer, living):
-            yield from self._remove(now, status, lost)
-        elif may_remove and dead == lost:
-            if all(self._is_fenced(now, vote.name) for vote in dead):
-                others = [member for member in status.non_voters if member.name in self._dead_since]
-                yield from self._remove(now, status, [*dead, *others])
-        elif len(status.votes) - len(dead) < status.quorum and (len(dead) >= status.quorum or dead == lost):
-            self._stop(now, f"The run has lost {len(dead)} of its {len(status.votes)} participants", save=True)
-
-    def _may_remove(self, status: MeshStatus, lost: Sequence[VoteStatus]) -> bool:
-        """Whether the lost voters are no quorum, and no other removal can be at work."""
-        if len(lost) >= status.quorum or status.has_removed_voters or not self._has_seen_step:
-            return False
-        earlier = self._removal
-        if earlier is None or earlier.view != status.committed_view:
-            return True
-        return {vote.peer_id for vote in lost} == earlier.voters.keys() & {vote.peer_id for vote in status.votes}
-
-    def _is_dispensable(self, name: str, observer: str, living: Sequence[ParticipantState]) -> bool:
-        """Whether a voter on another node is silent, and the run could train without it."""
-        by_name = {one.name: one for one in living}
-        if name not in by_name or observer not in by_name:
-            return name in self._dead_since
-        silent = by_name[name]
-        others = {stage for holder, stage in self._holders.items() if holder != name}
-        return silent.silent_s >= SILENT_S and silent.node != by_name[observer].node and len(others) == self._stages
-
-    def _remove(self, now: float, status: MeshStatus, members: Sequence[VoteStatus]) -> Iterator[Action]:
-        removal = RemoveVoters(status.committed_view, {member.peer_id: member.generation for member in members})
-        if removal != self._removal:
-            yield GoingOnWithout(tuple(member.name for member in members))
-        elif now - self._sent_at < REPEAT_S:
-            return
-        self._removal = removal
-        self._sent_at = now
-        yield removal
+        elif why := self._quorum.why_hopeless(status, losses):
+            self._stop(now, why, save=True)
+        if not self.why_restarting:
+            yield from self._quorum.handle(now, status, losses)
 
     def _stop(self, now: float, why: str, *, save: bool) -> None:
         if not self._have_guests_quorum:
@@ -239,7 +192,3 @@ class Recovery:
             yield StopForRestart(tuple(one.name for one in savers or living), self._saves)
         if not living and all(self._is_fenced(now, name) for name in self._dead_since):
             yield Restart(self.why_restarting, self._is_error)
-
-
-def _lacks_quorum(status: MeshStatus) -> bool:
-    return sum(not vote.lost for vote in status.votes) < status.quorum

@@ -1,0 +1,53 @@
+"""The decisions that a run keeps at Ray's head, so that only one side can decide a slot; see `tie_break.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Protocol
+
+from actors.participant.stored_proofs import packed, unpacked
+from actors.steps.consensus.proof import ProvenDecision
+
+log = logging.getLogger("tessera.participant")
+KEPT = 4
+"""The newest decisions that stay. One would do, but for a listing that overlaps the next write and its deletion."""
+RETRY_S = 0.5
+
+
+class HeadStore(Protocol):
+    """Values by number, which all participants of one launch share. Each method may raise ConnectionError."""
+
+    async def add(self, number: int, value: bytes) -> None:
+        """Store a value, unless that number has one."""
+
+    async def numbers(self) -> list[int]:
+        """Return the numbers that have a value."""
+
+    async def get(self, number: int) -> bytes | None:
+        """Return a value; None if it has been deleted."""
+
+    async def delete(self, number: int) -> None:
+        """Delete a value."""
+
+
+async def store_decision(store: HeadStore, proven: ProvenDecision) -> ProvenDecision:
+    """Store a decision unless its slot has one, and return the newest one that the head has.
+
+    A side that is far behind finds its slot free, since old decisions are deleted. So only the newest one counts.
+    This tries for as long as the head does not answer: the participant's lease ends meanwhile, and then its process.
+    """
+    value = packed(proven, details=True)
+    while True:
+        try:
+            await store.add(proven.decision.slot, value)
+            slots = sorted(await store.numbers())
+            newest, *_ = await asyncio.gather(store.get(slots[-1]), *map(store.delete, slots[:-KEPT]))
+        except ConnectionError as error:
+            log.warning("Ray's head has not stored decision %d: %s", proven.decision.slot, error)
+            await asyncio.sleep(RETRY_S)
+            continue
+        if newest == value:
+            return proven
+        if newest is not None:
+            return unpacked(newest)

@@ -1,0 +1,141 @@
+"""Decides which voters a driver removes, so that a run which has lost its quorum goes on with the others. Pure.
+
+Voters that seem dead may only be cut off. Among a driver's own participants that does no harm, however many they are:
+Ray's head lets only one side decide (`actors/steps/member/tie_break.py`). So the choice is only one of cost.
+
+A guest with a ticket cannot reach the head, so a view with guests needs the stricter rules of Paxos. Half of the voters
+are no quorum, so whatever was decided has a vote among the others; they are removed once their leases have ended. One
+voter can even be removed while it lives, since each quorum with it overlaps each one without it, as in Raft's changes
+of a single server. More than half may have trained on by themselves, and then only a restart helps.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from actors.interface.status import MeshStatus, VoteStatus
+from actors.run_events.nodes import GoingOnWithout
+from orchestrator.run.elastic.observation import Action, ParticipantState, RemoveVoters
+
+SILENT_S = 0.5
+"""A voter that its peers have lost is not waited for once it owes the driver an answer for this long."""
+NEEDED_SILENT_S = 5.0
+"""The same if the others lack a stage without it. Its process may only restart, and going on would repeat steps."""
+SPLIT_S = 15.0
+"""After this time without a quorum, a side that has all stages goes on, even if the others answer the driver."""
+REPEAT_S = 1.0
+"""The time after which a removal is sent again. A voter refuses it until it has noticed the loss itself."""
+
+
+@dataclass(frozen=True)
+class Losses:
+    """What a driver knows of its participants, each by its name."""
+
+    living: Mapping[str, ParticipantState]
+    dead: frozenset[str]
+    fenced: frozenset[str]
+    """The dead whose leases have ended."""
+    holders: Mapping[str, int]
+    """The stage of each living participant that has had its state."""
+
+
+class QuorumRepair:
+    """Follows one launch of a run with this many stages. `has_attached`: an earlier driver has launched it."""
+
+    def __init__(self, stages: int, *, has_attached: bool) -> None:
+        self._stages = stages
+        self._first_commit: int | None = None
+        self._has_seen_step = not has_attached
+        """Until then, an earlier driver may have signed a removal whose side goes on without being seen."""
+        self._lacking_since = math.inf
+        self._removal: RemoveVoters | None = None
+        self._sent_at = -math.inf
+
+    def handle(self, now: float, status: MeshStatus, losses: Losses) -> Iterator[Action]:
+        """Yield the removal that is due. `status` is of the newest view."""
+        if self._first_commit is None:
+            self._first_commit = status.commit
+        self._has_seen_step |= status.commit > self._first_commit
+        if not lacks_quorum(status):
+            self._lacking_since = math.inf
+            return
+        self._lacking_since = min(self._lacking_since, now)
+        members = self._among_guests(status, losses) if _has_guests(status) else self._given_up(now, status, losses)
+        if not members:
+            return
+        removal = RemoveVoters(status.committed_view, {member.peer_id: member.generation for member in members})
+        if removal != self._removal:
+            yield GoingOnWithout(tuple(member.name for member in members))
+        elif now - self._sent_at < REPEAT_S:
+            return
+        self._removal = removal
+        self._sent_at = now
+        yield removal
+
+    def why_hopeless(self, status: MeshStatus, losses: Losses) -> str:
+        """Return why no removal can restore the quorum; empty if one may."""
+        lost = _lost(status.votes)
+        dead = [vote for vote in lost if vote.name in losses.dead]
+        if not _has_guests(status) or len(status.votes) - len(dead) >= status.quorum:
+            return ""
+        if len(dead) >= status.quorum or (dead == lost and not self._is_minority(status, lost)):
+            return f"The run has lost {len(dead)} of its {len(status.votes)} participants"
+        return ""
+
+    def _given_up(self, now: float, status: MeshStatus, losses: Losses) -> list[VoteStatus]:
+        """Return the members without which the others go on; none while it is better to wait."""
+        members = (*status.votes, *status.non_voters)
+        lost = _lost(members)
+        if len(lost) == len(members):
+            return []
+        are_needed = not self._has_all_stages(losses, without=lost)
+        if not are_needed and now - self._lacking_since >= SPLIT_S:
+            return lost
+        silent_s = NEEDED_SILENT_S if are_needed else SILENT_S
+        missed = [member for member in lost if _is_missed(member.name, losses, silent_s)]
+        # Lost members without a vote go too, or they would stand in for the voters.
+        return missed if all(vote in missed for vote in _lost(status.votes)) else []
+
+    def _has_all_stages(self, losses: Losses, without: Sequence[VoteStatus]) -> bool:
+        gone = {member.name for member in without}
+        return len({stage for name, stage in losses.holders.items() if name not in gone}) == self._stages
+
+    def _among_guests(self, status: MeshStatus, losses: Losses) -> list[VoteStatus]:
+        lost = _lost(status.votes)
+        if not self._is_minority(status, lost):
+            return []
+        if len(lost) == 1 and _is_missed(lost[0].name, losses, SILENT_S):
+            is_dispensable = lost[0].name in losses.dead or self._has_all_stages(losses, without=lost)
+            return lost if is_dispensable else []
+        if all(vote.name in losses.fenced for vote in lost):
+            return [*lost, *(member for member in status.non_voters if member.name in losses.dead)]
+        return []
+
+    def _is_minority(self, status: MeshStatus, lost: Sequence[VoteStatus]) -> bool:
+        """Whether the lost voters are no quorum, and no other removal can be at work."""
+        if len(lost) >= status.quorum or status.has_removed_voters or not self._has_seen_step:
+            return False
+        earlier = self._removal
+        if earlier is None or earlier.view != status.committed_view:
+            return True
+        return {vote.peer_id for vote in lost} == earlier.voters.keys() & {vote.peer_id for vote in status.votes}
+
+
+def lacks_quorum(status: MeshStatus) -> bool:
+    """Whether the participant that has described the run reaches too few voters."""
+    return len(status.votes) - len(_lost(status.votes)) < status.quorum
+
+
+def _lost(members: Sequence[VoteStatus]) -> list[VoteStatus]:
+    return [member for member in members if member.lost]
+
+
+def _has_guests(status: MeshStatus) -> bool:
+    return any(member.is_guest for member in (*status.votes, *status.non_voters))
+
+
+def _is_missed(name: str, losses: Losses, silent_s: float) -> bool:
+    """Whether the driver has lost a participant, too."""
+    return name in losses.dead or (name in losses.living and losses.living[name].silent_s >= silent_s)
