@@ -334,8 +334,8 @@ class NodesWorld:
                 if is_possible and self.now < self.nodes[int(start.node)].full_until:  # its key cannot be written
                     self.growth.failed_on(self.now, start.node)
                 elif is_possible:
-                    for name in names:
-                        self._place(self.world.arrive(name), start.node)
+                    for name, stage in itertools.zip_longest(names, start.stages, fillvalue=-1):
+                        self._place(self.world.arrive(name, mesh=replace(self.spec.mesh, stage=stage)), start.node)
 
     def _tell(self, name, method, *arguments, **options):
         one = self.started[name]
