@@ -149,6 +149,36 @@ class RunPhase(StrEnum):
     FAILED = "failed"
 
 
+class Cause(StrEnum):
+    """Why a run stands still. Those that come first often lead to later ones."""
+
+    HEAD = "head"
+    """Ray's head does not renew a participant's lease."""
+    DISK = "disk"
+    QUORUM = "quorum"
+    STORE = "store"
+    """Checkpoints or the corpus cannot be read or written."""
+    STAGE = "stage"
+    """No member has the state of some stage."""
+    PAUSE = "pause"
+    """The leader waits for another reason."""
+    SHARDS = "shards"
+    """A member waits for its own devices."""
+    MEMBER = "member"
+    """Another member's work is awaited."""
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True)
+class Standstill:
+    """No step has been committed for clearly longer than usual."""
+
+    seconds: float
+    cause: Cause
+    detail: str
+    """The cause for people, with names."""
+
+
 @dataclass(frozen=True)
 class PollAnswer:
     """What a participant answers to its driver: news since the last poll."""
@@ -170,6 +200,7 @@ class PollAnswer:
     """The number of its committed view; -1 before it has one."""
     is_at_fault: bool = False
     """Whether it has failed with an error of its own, and not with the whole run."""
+    standstill: Standstill | None = None
 
     @property
     def has_news(self) -> bool:
@@ -301,5 +332,7 @@ class MeshStatus:
     """Whether all participants are those of the user who has started the run, and nothing is sealed."""
     has_removed_voters: bool = False
     """Whether the committed view has members whose removal the owner has signed. `votes` leaves them out."""
+    standstill: Standstill | None = None
+    """For how long and why the run stands still; None while it goes on."""
     model_dtype: str = "fp32"
     """The type in which the codec `dense` sends by default."""

@@ -148,6 +148,10 @@ class EventLog:
         """Each with its number; newest last."""
         self._count = int(clock.wall() * 1000)
         """Number of the newest event. It begins at the clock, so that it is above the numbers of earlier processes."""
+        self.progress_at = clock.monotonic()
+        """When the newest commit has come, or before that the first decision."""
+        self.progress_event = self._count
+        """The number of the newest event at that time."""
         self.ended_at: float | None = None
         """When the run ended here, on the monotonic clock in seconds; None before."""
         self.is_at_fault = False
@@ -188,11 +192,17 @@ class EventLog:
     def decided(self, proven: ProvenDecision) -> None:
         """Keep a decision."""
         self._has_grown.set()
+        if not self.decisions:
+            self._note_progress()
         self.decisions.append(proven)
         if self.archive is not None:
             self.archive.decided(proven)
         if self.history is not None:
             self.history.add(proven)
+
+    def _note_progress(self) -> None:
+        self.progress_at = self._clock.monotonic()
+        self.progress_event = self._count
 
     def recall(self, state: AcceptorState) -> None:
         """Keep the decisions of a vote file. The process that wrote it may have been killed before it was polled."""
@@ -223,6 +233,7 @@ class EventLog:
     def committed(self, record: CommitRecord, omitted_details: bytes = b"") -> None:
         """Keep a record; see `Committed`."""
         self._has_grown.set()
+        self._note_progress()
         self.records.append(record)
         self.gets_summaries = bool(omitted_details)
         if omitted_details:

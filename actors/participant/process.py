@@ -444,10 +444,11 @@ class ParticipantProcess:
         Called by a driver that lives.
         """
         self._polled_at = time.monotonic()
-        protocol = self._runtime.protocol if self._runtime is not None else None
-        if self._runtime is not None:
-            self._runtime.fetch_details(era, step, among_others=True)
-        return self._log.news(protocol, era, step, event, slot)
+        runtime = self._runtime
+        if runtime is None:
+            return self._log.news(None, era, step, event, slot)
+        runtime.fetch_details(era, step, among_others=True)
+        return replace(self._log.news(runtime.protocol, era, step, event, slot), standstill=runtime.standstill())
 
     async def await_news(self, era: int, step: int, event: int, slot: int) -> tuple[PollAnswer, MeshStatus | None]:
         """Wait until `poll` has news, or for `NEWS_WAIT_S`. Return its answer, and the status once there is one."""

@@ -22,7 +22,7 @@ from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
 from actors.interface.live_rows import OpenLiveRows
 from actors.interface.spec import ParticipantSpec, step_setup
-from actors.interface.status import MeshStatus, RunPhase
+from actors.interface.status import MeshStatus, RunPhase, Standstill
 from actors.interface.tracebacks import worker_raised
 from actors.keeping.keeper import person_of
 from actors.keeping.listing import FilesKept
@@ -45,6 +45,7 @@ from actors.participant.live_source import LiveSource
 from actors.participant.node_keeping import NodeKeeping
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
 from actors.participant.sealed_store import SealedStore
+from actors.participant.standstill import find_standstill
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import EffectExecutor, StepDriver
 from actors.participant.storage.stable_storage import StableStorage
@@ -652,9 +653,18 @@ class ParticipantRuntime:
         records = [record for record in (own, *(core.records[peer] for peer in core.live)) if record.ticket]
         return [record for record in records if self.protocol and self.protocol.context.view.member(record.peer_id)]
 
+    def standstill(self) -> Standstill | None:
+        """Return for how long and why the run stands still, as far as is known here."""
+        if self.protocol is None:
+            return None
+        now = self._clock.monotonic()
+        disk_error = self._storage.why_votes_are_held
+        return find_standstill(self.protocol, self.log, now, has_lease=now < self.lease_until, disk_error=disk_error)
+
     def status(self) -> MeshStatus:
         """Return the state of the whole run as this participant sees it."""
         status = describe_run(self, self.protocol, self.keeping.copies if self.keeping is not None else None)
+        status = replace(status, standstill=self.standstill())
         for extension in self.extensions:
             status = extension.describe(status)
         return status

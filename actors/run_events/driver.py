@@ -372,3 +372,22 @@ class StepsNotProfiled(RunEvent):
     first: int
     last: int
     template = "telemetry.profile_steps has {steps}, but this run trains only steps {first} to {last}"
+
+
+@event("standstill", Severity.WARNING)
+class RunStandsStill(RunEvent):
+    """No step has been committed for clearly longer than usual."""
+
+    duration: str
+    cause: str
+    """A `Cause`."""
+    detail: str
+    template = "no step for {duration}: {detail}"
+
+
+@event("standstill", Severity.INFO)
+class StandstillEnded(RunEvent):
+    """A step has been committed again."""
+
+    duration: str
+    template = "the run goes on after {duration} without a step"

@@ -62,6 +62,7 @@ from actors.steps.recovery.provider import StateProvider
 from actors.steps.recovery.view_change import EmptyStages
 from actors.steps.recovery.weight_transfer import WeightFetcher, WeightProvider
 from actors.steps.rounds.kind import RoundKinds
+from actors.steps.rounds.led_slot import Pause
 from actors.steps.rounds.phases import LeaderPhase
 from actors.steps.rounds.replica_round import ReplicaRound
 from actors.steps.rounds.stage_worker import StageWorker
@@ -270,6 +271,11 @@ class StepProtocol:
     def why_paused(self) -> str:
         """Why nothing can be decided, as far as is known here; empty while steps continue."""
         return self._quorum.why_missing or self._leader.why_paused
+
+    @property
+    def pause(self) -> Pause | None:
+        """Why this process does not continue as the leader; None if it does, or does not lead."""
+        return self._leader.pause
 
     @property
     def paused(self) -> bool:

@@ -37,7 +37,7 @@ from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.recovery.checkpoint_saver import CheckpointSaver
 from actors.steps.rounds.kind import RoundKinds
-from actors.steps.rounds.led_slot import LedSlot, PauseReason
+from actors.steps.rounds.led_slot import LedSlot, Pause, PauseReason
 from actors.steps.rounds.phases import Idle, LeaderPhase, Phase, VotePhase
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_message, on_timer
@@ -101,6 +101,11 @@ class Leader(Part):
     def phase(self) -> LeaderPhase:
         """What this leader waits for."""
         return self._phase.name
+
+    @property
+    def pause(self) -> Pause | None:
+        """Why this leader does not continue, also if that is no fault."""
+        return self._slot.paused
 
     @property
     def why_paused(self) -> str:

@@ -19,7 +19,9 @@ SUSPECT_AT = 0.5
 
 
 @dataclass(slots=True)
-class _Wait:
+class Wait:
+    """A running timer. Without a `kind`, it has a fixed length."""
+
     kind: str
     since: float
     deadline: float
@@ -68,7 +70,7 @@ class AdaptiveTimeouts:
     def __init__(self, floor_s: float) -> None:
         self._floor = floor_s
         self._longest: dict[str, float] = {}
-        self._open: dict[Hashable, _Wait] = {}
+        self._open: dict[Hashable, Wait] = {}
         self._failures: dict[str, int] = {}
         """How many waits of each kind were given up since one has ended well."""
 
@@ -103,11 +105,15 @@ class AdaptiveTimeouts:
         the timeout.
         """
         seconds = self.growth(kind) * (times * self.timeout(kind, depth) + extra_s)
-        self._open[key] = _Wait(kind, now, now + seconds, text, peer)
+        self._open[key] = Wait(kind, now, now + seconds, text, peer)
 
     def after(self, now: float, key: Hashable, seconds: float, text: str, peer: str = "") -> None:
         """Start a timer of a given length."""
-        self._open[key] = _Wait("", now, now + seconds, text, peer)
+        self._open[key] = Wait("", now, now + seconds, text, peer)
+
+    def waits(self) -> list[Wait]:
+        """Return the timers that wait for work or for a message."""
+        return [wait for wait in self._open.values() if wait.kind]
 
     def is_running(self, key: Hashable) -> bool:
         """Whether a timer is running."""

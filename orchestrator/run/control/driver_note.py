@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from ray.experimental import internal_kv
 
 from actors.interface.spec import NAMESPACE
@@ -12,15 +14,25 @@ class DriverNote:
 
     def __init__(self, run_id: str) -> None:
         self._waiting_key = f"{run_id}/waiting"
+        self._since_key = f"{run_id}/waiting-since"
         self._stop_key = f"{run_id}/stop"
 
     def waiting(self) -> str:
         """Return what the driver has last said that it does without participants; empty while it has some."""
         return (internal_kv._internal_kv_get(self._waiting_key, namespace=NAMESPACE) or b"").decode()
 
+    def waited_s(self) -> float:
+        """Return for how long the driver has been without participants, by the clocks of both machines."""
+        since = internal_kv._internal_kv_get(self._since_key, namespace=NAMESPACE)
+        return max(0.0, time.time() - float(since)) if since else 0.0
+
     def set_waiting(self, text: str) -> None:
         """Say what the driver does without participants."""
         internal_kv._internal_kv_put(self._waiting_key, text, namespace=NAMESPACE)
+        if text:
+            internal_kv._internal_kv_put(self._since_key, str(time.time()), overwrite=False, namespace=NAMESPACE)
+        else:
+            internal_kv._internal_kv_del(self._since_key, namespace=NAMESPACE)
 
     def request_stop(self) -> None:
         """Keep the driver from starting the run again."""
@@ -31,6 +43,6 @@ class DriverNote:
         return bool(internal_kv._internal_kv_exists(self._stop_key, namespace=NAMESPACE))
 
     def clear(self) -> None:
-        """Forget both."""
-        for key in (self._waiting_key, self._stop_key):
+        """Forget all of it."""
+        for key in (self._waiting_key, self._since_key, self._stop_key):
             internal_kv._internal_kv_del(key, namespace=NAMESPACE)

@@ -13,6 +13,7 @@ from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.active_runs import find_owner, find_run
+from orchestrator.telemetry.incidents.incident import about
 
 CONFIRM_S = 120.0
 """Time that the voters have to decide on an order of the owner."""
@@ -21,6 +22,16 @@ ANSWER_S = 10.0
 """Time that the participant which has answered last has for a status request, and then all others together."""
 SHORT_ANSWER_S = 1.0
 """Time that all participants have for what a status can do without."""
+
+
+class DriverWaitsError(ConfigError):
+    """A run has had no participant for `seconds`, and its driver is `doing` something about that."""
+
+    def __init__(self, run_id: str, doing: str, seconds: float) -> None:
+        super().__init__(f"Run {run_id} has had no participant for {about(seconds)}. Its driver is {doing}.")
+        self.run_id = run_id
+        self.doing = doing
+        self.seconds = seconds
 
 
 @contextlib.contextmanager
@@ -62,11 +73,13 @@ class RunConnection:
 
         Raises ConfigError if no participant answers.
         """
+        from orchestrator.run.control.driver_note import DriverNote
+
         actors = sorted(self.actors().items(), key=lambda entry: entry[0] != self._last_responder)
         if status := self._first_answer(actors[:1]) or self._first_answer(actors[1:]):
             return status
         if not actors and (waiting := self.driver_waits()):
-            raise ConfigError(f"Run {self.run_id} has no participant at the moment. Its driver is {waiting}.")
+            raise DriverWaitsError(self.run_id, waiting, DriverNote(self.run_id).waited_s())
         who = f"Participant {self._via!r}" if self._via else "No participant"
         verb = "does not answer" if self._via else "answers"
         raise ConfigError(
@@ -114,9 +127,9 @@ class RunConnection:
                 return status
         return None
 
-    def statuses(self) -> list[MeshStatus]:
+    def statuses(self, timeout_s: float = ANSWER_S) -> list[MeshStatus]:
         """Return the status of each participant that answers in time."""
-        return list(self._ask_all("status", ANSWER_S).values())
+        return list(self._ask_all("status", timeout_s).values())
 
     def config_text(self) -> str:
         """Return the config with which the run has begun, as YAML. Raises ConfigError if no participant answers."""

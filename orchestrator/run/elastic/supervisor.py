@@ -6,6 +6,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import Future, wait
 
 import grpc
 import ray
@@ -100,6 +101,7 @@ class Supervisor:
         self._demand = Demand(self._needs)
         self._silent_nodes = _SilentNodes()
         self._machines: list[Machine] = []
+        self._head = _PatientHead()
         self._looked_at = 0.0
         self._lacking = (0, 0.0)
         """The participants without room, and since when."""
@@ -153,8 +155,8 @@ class Supervisor:
         if not self._looked_at and any(one.answer is None and one.phase != "lost" for one in polled):
             return False  # after attaching, nothing is known of them yet
         if now - self._looked_at >= NODES_INTERVAL_S:
+            self._machines = self._head.machines(may_be_old=bool(self._looked_at))
             self._looked_at = now
-            self._machines = machines()
         self._status = status or self._status
         events = [event for one in polled for event in one.events]
         seen = Observation(self._nodes(), [_state(one, now) for one in polled], status, events)
@@ -340,6 +342,32 @@ class Demand:
         while len(self._groups) > count:
             with contextlib.suppress(ray.exceptions.RayError):
                 remove_placement_group(self._groups.pop())
+
+
+class _PatientHead:
+    """Asks for the cluster's machines in a thread, so that the driver can still report a silent head."""
+
+    def __init__(self) -> None:
+        self._known: list[Machine] = []
+        self._asked: Future[list[Machine]] | None = None
+
+    def machines(self, *, may_be_old: bool) -> list[Machine]:
+        """Return the answer, or the one before it if that suffices and the head is late. Raises RayError."""
+        if self._asked is None or not may_be_old:
+            self._asked = Future()
+            threading.Thread(target=self._ask, args=(self._asked,), name="ask-head", daemon=True).start()
+        if wait([self._asked], ANSWER_S if may_be_old else None).done:
+            answer = self._asked
+            self._asked = None
+            self._known = answer.result()
+        return self._known
+
+    @staticmethod
+    def _ask(answer: Future[list[Machine]]) -> None:
+        try:
+            answer.set_result(machines())
+        except Exception as error:  # the driver's own thread raises it
+            answer.set_exception(error)
 
 
 # Tells a silent node from a busy participant, so that gossip can give up on the first within about two seconds.

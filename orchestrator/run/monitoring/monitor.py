@@ -21,6 +21,7 @@ from orchestrator.run.ending.errors import RunFailedError, StopRequestedError
 from orchestrator.run.ending.interrupts import sigterm_postponed
 from orchestrator.run.monitoring.commit_order import CommitOrder
 from orchestrator.run.monitoring.scenario import DriverFaults, ScheduledChurn
+from orchestrator.run.monitoring.standstills import StandstillLog, combined
 from orchestrator.run.participants.launcher import GONE_FOR_GOOD, LaunchedParticipant
 from orchestrator.telemetry.telemetry import Telemetry
 
@@ -141,6 +142,8 @@ class RunMonitor:
     ) -> None:
         self._supervise = supervise
         self._rests = rests
+        self._standstills = None if is_patient else StandstillLog()
+        """A hosted run waits for its members every day, and has calmer words for that."""
         self._news_at = time.monotonic()
         self._on_status = on_status
         self._is_patient = is_patient or supervise is not None
@@ -177,6 +180,7 @@ class RunMonitor:
             is_resting = self._rests and time.monotonic() - self._news_at > QUIET_S
             self._poll(awaits_news=is_resting)
             self._forward_commits()
+            self._report_standstill()
             step = max(self._order.step, self._round_step)
             self._faults.inject_due(step, self._telemetry.event)
             self._churn.perform_due(step, self._telemetry.report)
@@ -199,6 +203,14 @@ class RunMonitor:
             if is_resting and any(participant.pending is not None for participant in self._polled):
                 continue  # `_poll` has waited
             time.sleep(max(interval_s, min(self._step_s / POLLS_PER_STEP, SERVING_POLL_INTERVAL_S)))
+
+    def _report_standstill(self) -> None:
+        if self._standstills is None:
+            return
+        present = [one for one in self._polled if one.is_answering and one.phase not in ABSENT]
+        reports = [((one.answer.view, *one.last_commit), one.answer.standstill) for one in present if one.answer]
+        for event in self._standstills.take(combined(reports), (self._order.era, self._order.step)):
+            self._telemetry.report(event)
 
     def _end_is_reported(self) -> bool:
         """Whether all participants have reported the end, or one has long ago. If so, forward the last commits."""

@@ -16,16 +16,17 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
-from actors.interface.status import MeshStatus
+from actors.interface.status import Cause, MeshStatus, Standstill
 from actors.participant.storage.state_dir import joined_folders
 from orchestrator.config.extension import CONFIG_EXTENSIONS
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.output.standard_streams import has_reader
-from orchestrator.run.control.run_connection import RunConnection, connect
+from orchestrator.run.control.run_connection import SHORT_ANSWER_S, DriverWaitsError, RunConnection, connect
 from orchestrator.run.local.active_runs import find_report, find_run
 from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting_joins
 from orchestrator.run.local.orphans import command_settings
+from orchestrator.run.monitoring.standstills import as_of_now, combined
 from orchestrator.run.slurm.waiting_jobs import waiting_jobs
 from orchestrator.telemetry.incidents.incident import about
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
@@ -81,7 +82,10 @@ def show_status(
     try:
         asked = find_run(run_id, address)[1] if joins else run_id
         _show(run_id, address, via, as_json=as_json, watch=watch, console=console, verbose=verbose)
-    except ConfigError:
+    except ConfigError as error:
+        if as_json and isinstance(error, DriverWaitsError):
+            _show_waiting_driver(error)
+            return 0
         for show_stored in [] if address else _SHOW_STORED.all():
             if show_stored(run_id, via, as_json=as_json, watch=watch, console=console):
                 return 0
@@ -98,6 +102,12 @@ def show_status(
             raise
         _show_joins(joins, as_json=as_json)
     return 0
+
+
+def _show_waiting_driver(wait: DriverWaitsError) -> None:
+    standstill = Standstill(wait.seconds, Cause.STAGE, f"the driver is {wait.doing}")
+    values = {"run_id": wait.run_id, "phase": "waiting", "standstill": dataclasses.asdict(standstill)}
+    sys.stdout.write(json.dumps(values) + "\n")
 
 
 def _credit_lines(folders: Sequence[Path]) -> list[str]:
@@ -172,7 +182,13 @@ def missing_without_driver(config: RunConfig, seconds: float) -> str:
 
 
 def _status(connection: RunConnection) -> MeshStatus:
-    return dataclasses.replace(connection.status(), processor_waits=connection.processor_waits())
+    status = dataclasses.replace(connection.status(), processor_waits=connection.processor_waits())
+    is_member = any(member.name == status.observer for member in (*status.votes, *status.non_voters))
+    if status.standstill is None and is_member:
+        return status
+    # The cause may be known only where it arises, and a newcomer hardly knows how long steps take.
+    everyone = [status, *connection.statuses(SHORT_ANSWER_S)]
+    return as_of_now(status, combined(((one.committed_view, one.step_id), one.standstill) for one in everyone))
 
 
 def _watch(connection: RunConnection, *, as_json: bool, console: Console, verbose: bool) -> None:

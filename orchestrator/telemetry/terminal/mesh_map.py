@@ -19,6 +19,7 @@ from orchestrator.environment.output.files import plain
 from orchestrator.telemetry.format.layout import describe_boundaries
 from orchestrator.telemetry.format.states import empty_stages, group_name, look_of, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
+from orchestrator.telemetry.incidents.incident import about
 from orchestrator.telemetry.incidents.waiting import OF_ABSENCE, only_way, waiting_for
 from orchestrator.telemetry.profile.run_profile import ACTIVITIES, status_bottleneck, time_shares
 from sharding.plan.partition import is_within
@@ -97,7 +98,9 @@ def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableTy
     """
     parts: list[RenderableType] = [_headline(status, is_plain=is_plain)]
     if status.latest is not None:
-        parts.append(_latest(status.latest, is_plain=is_plain))
+        parts.append(_latest(status.latest, is_plain=is_plain, is_current=not (status.standstill or status.paused)))
+    if (standstill := status.standstill) is not None and not (status.members_return and waiting_for(status)):
+        parts.append(Text(f"NO STEP FOR {about(standstill.seconds)}: {shorten(standstill.detail, 500)}", "bold yellow"))
     if status.failure:
         parts.append(Text(shorten(status.failure, 500), "bold red"))
     parts += vote_lines(status)
@@ -196,7 +199,9 @@ def _headline(status: MeshStatus, *, is_plain: bool) -> Text:
     return line.append(f"  reported by {shorten(status.observer, 30)}", "dim")
 
 
-def _latest(latest: CommitRecord, *, is_plain: bool) -> Text:
+def _latest(latest: CommitRecord, *, is_plain: bool, is_current: bool) -> Text:
+    if not is_current:
+        return Text(f"loss {loss(latest.loss)} in the last step")
     speed = latest.tokens / latest.seconds if latest.seconds > 0 else None
     validation = "" if latest.validation_loss is None else f"validation {loss(latest.validation_loss)}, "
     line = f"loss {loss(latest.loss)}, {validation}{count(speed)} tokens/s, "
@@ -242,8 +247,9 @@ def device_lines(status: MeshStatus) -> list[Text]:
 
 def vote_lines(status: MeshStatus) -> list[Text]:
     """Return why the run is paused, who votes unless all do, whether they are too few, and which voters are lost."""
-    lines = [Text(f"PAUSED: {shorten(status.paused, 500)}", "bold yellow")] if status.paused else []
-    if (status.members_return or not lines) and (needed := waiting_for(status)):
+    is_told = status.standstill is not None and status.standstill.detail == status.paused
+    lines = [Text(f"PAUSED: {shorten(status.paused, 500)}", "bold yellow")] if status.paused and not is_told else []
+    if (status.members_return or not status.paused) and (needed := waiting_for(status)):
         lines = [Text(shorten(needed, 500), "cyan")]
     if status.non_voters:
         members = len(status.votes) + len(status.non_voters)

@@ -385,6 +385,8 @@ class LiveProgress:
         line.append("loss ", "dim").append(loss(self._stats.loss), "bold").append(" ")
         line.append(sparkline(self._stats.sampled_losses(), 20), "cyan")
         line.append("  validation ", "dim").append(loss(self._stats.validation), "bold")
+        if self._status is not None and (standstill := self._status.standstill) is not None:
+            return line.append("  ").append(f"no step for {duration(standstill.seconds)}", "bold yellow")
         return line.append("  ").append(f"{count(self._stats.tokens_per_s)} tokens/s", "bold")
 
     def _traffic(self, last: CommitRecord) -> Text:

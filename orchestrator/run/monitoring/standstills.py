@@ -1,0 +1,70 @@
+"""Combines what the participants say about a standstill, for `tessera status` and the driver's log. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from actors.interface.status import Cause, MeshStatus, RunPhase, Standstill
+from actors.run_events.driver import RunStandsStill, StandstillEnded
+from orchestrator.telemetry.incidents.incident import about
+
+FIRST_LINE_S = 20.0
+"""The driver's log names a standstill after this time, and again whenever it has lasted twice as long."""
+
+
+def combined(reports: Iterable[tuple[tuple[int, ...], Standstill | None]]) -> Standstill | None:
+    """Return the standstill of the whole run, with the cause that explains most.
+
+    Each report begins with how far its participant has got. One that is behind the others may only be cut off.
+    """
+    reports = list(reports)
+    newest = max((progress for progress, _ in reports), default=())
+    found = [standstill for progress, standstill in reports if progress == newest and standstill is not None]
+    if not found:
+        return None
+    best = min(found, key=lambda standstill: list(Cause).index(standstill.cause))
+    return replace(best, seconds=max(standstill.seconds for standstill in found))
+
+
+def as_of_now(status: MeshStatus, standstill: Standstill | None) -> MeshStatus:
+    """Return a status with the run's standstill. While it lasts, the speeds of the last steps no longer hold."""
+    if standstill is None:
+        return replace(status, standstill=None)
+    return replace(
+        status,
+        standstill=standstill,
+        phase=RunPhase.PAUSED if status.phase == RunPhase.TRAINING else status.phase,
+        participants=tuple(replace(member, tokens_per_s=0.0) for member in status.participants),
+        profiles={},
+    )
+
+
+class StandstillLog:
+    """Says when a driver tells its user."""
+
+    def __init__(self) -> None:
+        self._told: Standstill | None = None
+        self._commit = (0, 0)
+        """The newest commit when it was told."""
+        self._seconds = 0.0
+
+    def take(
+        self, standstill: Standstill | None, commit: tuple[int, int]
+    ) -> Iterator[RunStandsStill | StandstillEnded]:
+        """Yield what is due. `commit` is the newest one that the driver has, with its era."""
+        if self._told is not None and commit != self._commit:
+            self._told = None
+            yield StandstillEnded(about(self._seconds))
+        elif standstill is not None and standstill.seconds >= FIRST_LINE_S:
+            self._seconds = standstill.seconds
+            if self._is_news(standstill):
+                self._told = standstill
+                self._commit = commit
+                yield RunStandsStill(about(standstill.seconds), standstill.cause.value, standstill.detail)
+
+    def _is_news(self, standstill: Standstill) -> bool:
+        told = self._told
+        if told is None or standstill.seconds >= 2 * told.seconds:
+            return True
+        return standstill.cause != told.cause and standstill.seconds >= told.seconds + FIRST_LINE_S
