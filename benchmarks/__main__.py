@@ -3,7 +3,7 @@
 scripts/bench pipeline [--json PATH] [--repeats N] [section.key=value ...] [--only CONTENDER ...]
 scripts/bench membership [--nodes N] [--kill K] [--simulate] [--json PATH] [--repeats N]
 scripts/bench elastic [--steps N] [--json PATH], or with --grid, --partitions, --kills MINUTES, --memory FAILURES
-scripts/bench nodes [--only PART ...] [--folder FOLDER] [--stored] [--plot FILE] [--repeats N] [--json PATH]
+scripts/bench nodes [--only PART ...] [--folder FOLDER] [--stored] [--costs] [--trace FILE ...] [--plot FILE]
 scripts/bench cluster [--only FIGURE ...] [--tiny] [--logs FOLDER] [--repeats N] [--json PATH]
 scripts/bench scale [--participants N ...] [--steps N] [--json PATH]
 scripts/bench checkpoint [--json PATH]

@@ -1,4 +1,4 @@
-"""Draws the steps that each contender has made over time, under the same losses and arrivals of nodes."""
+"""Draws the steps that each contender has made over time, under the same churn, and Tessera's under the traces."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ LINES = {
     Contender.RAY_TRAIN: (f"Ray Train, saving every {CHECKPOINT_INTERVAL}", "#d2620a"),
 }
 GREY = "#555555"
+CHURN_INCHES = 4.6
+TRACES_INCHES = 2.8
 LABEL_GAP = 0.07
 """The least distance of two labels, as a share of the height."""
 
@@ -34,12 +36,7 @@ def _mark_events(axes: Axes, run: Timeline) -> None:
             axes.text(time, 1.035, word, color=color, ha="center", va="bottom", fontsize=10, linespacing=0.95, **above)
 
 
-def draw(runs: Mapping[Contender, Timeline], path: Path) -> None:
-    """Write the picture. Raises SystemExit if there is no run."""
-    if not runs:
-        raise SystemExit("The plot needs the results of the parts that end in _churn.")
-    figure = Figure(figsize=(10, 4.6), dpi=150, layout="constrained")
-    axes = figure.subplots()
+def _draw_churn(axes: Axes, runs: Mapping[Contender, Timeline]) -> None:
     first = next(iter(runs.values()))
     end = min(run.seconds for run in runs.values())
     possible = first.possible_steps(end)
@@ -64,4 +61,34 @@ def draw(runs: Mapping[Contender, Timeline], path: Path) -> None:
     axes.set_xlabel(f"seconds, on a Ray cluster of {MAX_NODES} paced CPU nodes", fontsize=11)
     axes.set_ylabel("training steps done", fontsize=11)
     axes.spines[["top", "right"]].set_visible(False)
+
+
+def _draw_trace(axes: Axes, name: str, run: Timeline) -> None:
+    spans = run.spans(run.seconds)
+    corners = [0.0, *(span.ended for span in spans)]
+    possible = [run.possible_steps(time) for time in corners]
+    times = [0.0, *(step.time for step in run.new_steps() if 0 < step.time <= run.seconds), run.seconds]
+    axes.plot(corners, possible, ":", color=GREY, linewidth=1.2)
+    axes.step(times, [run.steps_done(time) for time in times], where="post", color=LINES[Contender.TESSERA][1])
+    axes.set(xlim=(0, run.seconds), ylim=(0, possible[-1] * 1.06), xlabel="seconds", ylabel="steps done")
+    axes.set_title(f"{run.goodput():.0%}  Tessera in {run.stages} stages, spot trace {name}", fontsize=11)
+    nodes = axes.twinx()
+    nodes.stairs([span.nodes for span in spans], corners, fill=True, color="#000000", alpha=0.055)
+    nodes.set(ylim=(0, run.max_nodes * 1.06), yticks=range(run.max_nodes + 1), ylabel="nodes (shaded)")
+    for shown in (axes, nodes):
+        shown.spines["top"].set_visible(False)
+
+
+def draw(churn: Mapping[Contender, Timeline], traces: Mapping[str, Timeline], path: Path) -> None:
+    """Write the picture. Raises SystemExit if there is no run under churn."""
+    if not churn:
+        raise SystemExit("The plot needs the results of the parts that end in _churn.")
+    heights = [CHURN_INCHES, TRACES_INCHES] if traces else [CHURN_INCHES]
+    figure = Figure(figsize=(10, sum(heights)), dpi=150, layout="constrained")
+    rows = figure.add_gridspec(len(heights), height_ratios=heights)
+    _draw_churn(figure.add_subfigure(rows[0]).subplots(), churn)
+    if traces:
+        below = figure.add_subfigure(rows[1])
+        for place, (name, run) in enumerate(traces.items(), 1):
+            _draw_trace(below.add_subplot(1, len(traces), place), name, run)
     figure.savefig(path)

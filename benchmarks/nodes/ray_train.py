@@ -2,7 +2,7 @@
 
 Each finished step appends a line to a journal, with the fields that the benchmark reads from Tessera's.
 
-    python -m benchmarks.nodes.ray_train ADDRESS FOLDER torchft|CHECKPOINT_INTERVAL TRAINING_AS_JSON
+    python -m benchmarks.nodes.ray_train ADDRESS FOLDER torchft|CHECKPOINT_INTERVAL TRAINING_AS_JSON MIN_NODES MAX_NODES
 """
 
 from __future__ import annotations
@@ -64,11 +64,11 @@ class _Replica:
             weight.grad = part.view_as(weight)
         self.optimizer = torch.optim.AdamW(weights, fused=True)
 
-    def accumulate(self, workers: int) -> torch.Tensor:
-        """Compute this worker's share of the batch at the common pace, and return the gradient as one vector."""
+    def accumulate(self, microbatches: int) -> torch.Tensor:
+        """Compute this worker's microbatches at the common pace, and return the gradient as one vector."""
         training = self._training
         self._gradient.zero_()
-        for _ in range(training.microbatches // workers):
+        for _ in range(microbatches):
             began = time.perf_counter()
             tokens = torch.randint(VOCABULARY, (training.microbatch_size, training.seq_len))
             loss = nn.functional.cross_entropy(self._model(tokens).flatten(0, 1), tokens.flatten())
@@ -109,8 +109,9 @@ def elastic_loop(config: dict[str, Any]) -> None:
     assert isinstance(group, torch.distributed.ProcessGroup), "every rank is a member"
     torch.distributed.barrier(group)
     group.set_timeout(timedelta(seconds=training.collective_timeout_s))
+    microbatches = len(range(context.get_world_rank(), training.microbatches, workers))
     while True:
-        gradient = replica.accumulate(workers)
+        gradient = replica.accumulate(microbatches)
         torch.distributed.all_reduce(gradient, group=group)
         replica.optimizer.step()
         if is_first:
@@ -150,7 +151,7 @@ def torchft_loop(config: dict[str, Any]) -> None:
         manager.start_quorum()
         step = manager.current_step()
         workers = manager.num_participants()
-        gradient = replica.accumulate(workers)
+        gradient = replica.accumulate(training.microbatches // workers)
         manager.allreduce(gradient, reduce_op=torch.distributed.ReduceOp.SUM).wait()
         if manager.should_commit():
             replica.optimizer.step()
@@ -158,7 +159,7 @@ def torchft_loop(config: dict[str, Any]) -> None:
                 _note_step(config["journal"], step, workers)
 
 
-def main(address: str, folder: str, mode: str, training: str) -> None:
+def main(address: str, folder: str, mode: str, training: str, min_nodes: str, max_nodes: str) -> None:
     """Run a trainer on the cluster at `address`."""
     os.environ.update(BEST_SETTINGS)
     ray.init(address, log_to_driver=False, runtime_env={"env_vars": BEST_SETTINGS | {"GLOO_SOCKET_IFNAME": "lo"}})
@@ -176,7 +177,8 @@ def main(address: str, folder: str, mode: str, training: str) -> None:
         backend = TorchftConfig(lighthouse_kwargs=LIGHTHOUSE, backend="gloo")
     else:
         loop = ray_train.elastic_loop
-        sizes = (workload.MIN_NODES, workload.MAX_NODES)
+        # With a fixed size, it restarts on a spare node without waiting for its coordinator's next look.
+        sizes = int(max_nodes) if min_nodes == max_nodes else (int(min_nodes), int(max_nodes))
         scaling = ray.train.ScalingConfig(num_workers=sizes, elastic_resize_monitor_interval_s=RESIZE_INTERVAL_S)
         backend = ray.train.torch.TorchConfig(backend="gloo")
         config["checkpoint_interval"] = int(mode)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from benchmarks.nodes.workload import MAX_NODES, STEP_WORK_S
+from benchmarks.nodes.workload import MAX_NODES, STEP_WORK_S, ideal_step_s
 
 SETTLING_STEPS = 3
 """A join is over when all nodes have made this many new steps."""
@@ -51,6 +51,21 @@ class Step:
     workers: int
     """How many nodes computed a part of its batch."""
     loss: float | None = None
+    stages: int = 1
+
+
+@dataclass(frozen=True)
+class Span:
+    """A time in which no node comes or goes."""
+
+    began: float
+    ended: float
+    nodes: int
+
+    @property
+    def seconds(self) -> float:
+        """Its length."""
+        return self.ended - self.began
 
 
 @dataclass
@@ -65,6 +80,12 @@ class Timeline:
     """The load of the machine's processors meanwhile, from 0 to 1."""
     conditions: dict[str, float] = field(default_factory=dict)
     """The options of the benchmark. Runs with different ones cannot be compared."""
+    first_nodes: int = MAX_NODES
+    max_nodes: int = MAX_NODES
+    """The contender uses no more."""
+    stages: int = 1
+    survivor_restarts: int | None = None
+    """How often a node that stayed has lost a process that trained. None if no such process was found."""
 
     def save(self, path: Path) -> None:
         """Write it as JSON."""
@@ -86,7 +107,7 @@ class Timeline:
         """Return what had happened by a time."""
         steps = [step for step in self.steps if step.time <= moment]
         events = [event for event in self.events if event.time <= moment]
-        return Timeline(steps, events, moment)
+        return replace(self, steps=steps, events=events, seconds=moment)
 
     def new_steps(self) -> list[Step]:
         """Return the steps without repetitions."""
@@ -109,13 +130,22 @@ class Timeline:
         return median(means)
 
     def loss_cost_s(self, lost_at: float) -> float:
-        """Return the time from the loss of a node to the next new step, less a normal step of all nodes.
+        """Return the time from a loss of nodes to the next new step, less a normal step of all nodes.
 
         A step that the lost node has still helped with does not end the wait, since the pause would come after it.
         """
         later = [step for step in self.new_steps() if step.time > lost_at]
-        count = next(count for count, step in enumerate(later, 1) if step.workers < MAX_NODES)
-        return later[count - 1].time - lost_at - count * self.normal_step_s(MAX_NODES)
+        survivors = self.max_nodes - sum(event.time == lost_at for event in self.events if event.kind in LOSSES)
+        count = next(count for count, step in enumerate(later, 1) if step.workers <= survivors)
+        return later[count - 1].time - lost_at - count * self.normal_step_s(self.max_nodes)
+
+    def replacement_cost_s(self, lost_at: float) -> float:
+        """Return the same if a spare node takes the lost one's place.
+
+        The number of workers then does not tell whether the lost node has helped, so the wait lasts for several steps.
+        """
+        later = [step for step in self.new_steps() if step.time > lost_at]
+        return later[SETTLING_STEPS - 1].time - lost_at - SETTLING_STEPS * self.normal_step_s(self.max_nodes)
 
     def restart_cost_s(self, lost_at: float) -> float:
         """Return the same up to the next step, new or not. A checkpoint after every step could not save more."""
@@ -137,26 +167,48 @@ class Timeline:
         return last.time - before.time - normal_s
 
     def join_delay_s(self, joined_at: float) -> float:
-        """Return the time from a node's arrival to the first step that it helps with."""
-        return next(step.time for step in self.steps if step.time > joined_at and step.workers == MAX_NODES) - joined_at
+        """Return the time from a node's arrival to the first step that it helps with, or else to the end."""
+        helped = (step.time for step in self.steps if step.time > joined_at and step.workers == MAX_NODES)
+        return next(helped, self.seconds) - joined_at
 
     def steps_done(self, until: float) -> int:
         """Return the number of new steps from time 0 on."""
         return sum(0 < step.time <= until for step in self.new_steps())
 
-    def possible_steps(self, until: float) -> float:
-        """Return the steps from time 0 on if every node computed at its pace, from its arrival to its loss."""
-        node_seconds = MAX_NODES * until
+    def spans(self, until: float) -> list[Span]:
+        """Return the times between arrivals and losses, from time 0 on. A node counts once it has joined Ray."""
+        spans = []
+        began = 0.0
+        nodes = self.first_nodes
         for event in self.events:
-            if event.kind == EventKind.JOIN:
-                node_seconds += max(0.0, until - event.time)
-            elif event.kind in LOSSES:
-                node_seconds -= max(0.0, until - event.time)
-        return node_seconds / STEP_WORK_S
+            if event.time >= until or event.kind not in (EventKind.JOIN, *LOSSES):
+                continue
+            if event.time > began:
+                spans.append(Span(began, event.time, nodes))
+                began = event.time
+            nodes += 1 if event.kind == EventKind.JOIN else -1
+        return [*spans, Span(began, until, nodes)]
+
+    def ideal_step_s(self, nodes: int) -> float:
+        """Return the shortest step that the pace allows while this many nodes are there."""
+        return ideal_step_s(min(nodes, self.max_nodes), self.stages)
+
+    def possible_steps(self, until: float) -> float:
+        """Return the ideal steps from time 0 on, with every node from its arrival to its loss."""
+        return sum(span.seconds / self.ideal_step_s(span.nodes) for span in self.spans(until))
+
+    def credited_steps(self) -> float:
+        """Return the new steps. The pace is per stage, so one in fewer stages was less work, and counts less."""
+        return sum(step.stages / self.stages for step in self.new_steps() if 0 < step.time <= self.seconds)
 
     def goodput(self) -> float:
         """Return the share of the possible steps that were made."""
-        return self.steps_done(self.seconds) / self.possible_steps(self.seconds)
+        return self.credited_steps() / self.possible_steps(self.seconds)
+
+    def utilization(self) -> float:
+        """Return the share of all nodes' time that went into new steps. A bubble or an odd node lowers it, too."""
+        node_seconds = sum(span.seconds * span.nodes for span in self.spans(self.seconds))
+        return self.credited_steps() * STEP_WORK_S / node_seconds
 
     def steps_lost(self) -> int:
         """Return how many steps were repeated or left out."""

@@ -86,10 +86,15 @@ class Node:
             return self._ray_start.is_running() and self._ray_start.status() != psutil.STATUS_ZOMBIE
         return False
 
+    @property
+    def has_started(self) -> bool:
+        """Whether the node has joined the cluster."""
+        return "Ray runtime started" in self.log.read_text()
+
     def wait_until_started(self) -> None:
         """Return when the node has joined the cluster. Raises RuntimeError with its log if it does not."""
         deadline = time.monotonic() + START_TIMEOUT_S
-        while "Ray runtime started" not in self.log.read_text():
+        while not self.has_started:
             if not self.is_running or time.monotonic() > deadline:
                 raise RuntimeError(f"A node has not started:\n{self.log.read_text()}")
             time.sleep(0.05)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
 from benchmarks.__main__ import main
+from benchmarks.nodes import runs
+from benchmarks.nodes.event_costs import event_costs
 from benchmarks.nodes.figures import figures_of
 from benchmarks.nodes.timeline import Event, EventKind, Step, Timeline
-from benchmarks.nodes.workload import CHURN_S, draw_churn
+from benchmarks.nodes.workload import CHURN_S, draw_churn, ideal_step_s
 
 
 def stretch(first_at, numbers, workers):
@@ -91,3 +94,127 @@ def test_stored_parts_are_merged_unless_their_conditions_differ(tmp_path):
     assert "node_loss_over_torchft" not in figures
     with pytest.raises(SystemExit, match="another --folder"):
         main([*command, "--seed", "1"])
+
+
+def paced(first_at, numbers, step_s, workers, stages=1):
+    return [Step(first_at + index * step_s, number, workers, 2.0, stages) for index, number in enumerate(numbers)]
+
+
+def test_a_lost_majority_is_one_loss_and_ends_with_a_step_of_the_survivors():
+    def losing(resumed_at, first_number):
+        steps = paced(0, range(6), 0.75, 5) + stretch(resumed_at, range(first_number, 8), 2)
+        return Timeline(steps, [Event(3.5, EventKind.KILL)] * 3, first_nodes=5, max_nodes=5)
+
+    # The five finish one step after the kill, so two normal steps are taken off.
+    figures = figures_of({"tessera_majority": losing(6, 6), "ray_train_majority": losing(16, 0)})
+    assert figures["tessera_majority_loss_s"] == 1
+    assert figures["majority_loss_over_ray_train"] == 1 / 20
+
+
+def test_repeated_steps_count_when_a_spare_takes_over_even_after_a_late_step():
+    def losing(lost_at, resumed_at, first_number):
+        steps = stretch(0, range(6), 3) + stretch(resumed_at, range(first_number, 12), 3)
+        return Timeline(steps, [Event(lost_at, EventKind.KILL)])
+
+    figures = figures_of({"tessera_only_replica": losing(5, 7, 5), "ray_train_only_replica": losing(5, 16, 0)})
+    assert figures["only_replica_loss_over_ray_train"] == 2 / 16
+    assert losing(4.75, 16, 0).replacement_cost_s(4.75) == 15.25
+
+
+def test_churn_is_compared_over_the_seeds_that_both_have_run():
+    parts = {
+        "tessera_churn": without_restarts(),
+        "tessera_churn_2": with_restarts(),
+        "tessera_churn_3": with_restarts(),
+    }
+    figures = figures_of(parts | {"torchft_churn": with_restarts(), "torchft_churn_2": with_restarts()})
+    assert figures["churn_seeds"] == 2
+    assert figures["churn_loss_over_torchft"] == pytest.approx((5 / 53 + 26 / 41) / (2 * 26 / 41))
+    assert figures["churn_loss_over_torchft_worst"] == 1
+    assert figures["newcomer_over_torchft"] == (3.25 + 10.5) / 2 / 10.5
+
+
+def test_a_newcomer_that_never_works_waits_until_the_end():
+    assert without_restarts().until(15).join_delay_s(12) == 3
+
+
+@pytest.mark.parametrize(
+    ("nodes", "stages", "seconds"),
+    [(2, 1, 1.5), (5, 1, 0.75), (2, 2, 1.625), (3, 2, 1.625), (5, 2, 0.875), (1, 2, float("inf"))],
+)
+def test_an_ideal_pipeline_has_a_bubble_and_the_pace_of_its_smallest_stage(nodes, stages, seconds):
+    assert ideal_step_s(nodes, stages) == seconds
+
+
+def under_trace(first_repeated=8, stages_after=2):
+    """Five nodes make 8 steps in 7 s. Three die, and two have 13 s, for 8 steps, of which they make the last 4."""
+    steps = paced(0, range(9), 0.875, 5, 2)
+    steps += paced(15.125, range(first_repeated + 1, first_repeated + 5), 1.625, 2, stages_after)
+    events = [Event(7, EventKind.KILL)] * 3
+    return Timeline(steps, events, 20, 0.4, first_nodes=5, max_nodes=5, stages=2, survivor_restarts=1)
+
+
+def test_the_worse_trace_is_the_figure_and_repeated_steps_count_once():
+    figures = figures_of({"tessera_trace_a": under_trace(), "tessera_trace_b": under_trace(first_repeated=6)})
+    assert figures["tessera_trace_a_goodput"] == 12 / 16
+    assert figures["trace_goodput"] == figures["tessera_trace_b_goodput"] == 10 / 16
+    assert figures["trace_cpu_busy"] == 0.4
+    assert figures["tessera_trace_a_utilization"] == 12 * 3 / (5 * 7 + 2 * 13)
+    assert figures["survivor_restarts"] == 2
+
+
+def test_steps_in_fewer_stages_do_not_gain_from_the_pace():
+    assert under_trace(stages_after=1).goodput() == 10 / 16
+
+
+def test_the_loss_error_needs_the_reference_of_every_part():
+    def reference(loss):
+        return Timeline([Step(0, number, 1, loss) for number in range(20)])
+
+    parts = {"tessera_churn": without_restarts(), "tessera_trace_a": under_trace(), "reference": reference(2.0)}
+    assert "loss_error" not in figures_of(parts)
+    assert figures_of(parts | {"reference_staged": reference(2.5)})["loss_error"] == 0.2
+
+
+def test_a_pause_is_charged_to_the_event_that_it_follows():
+    before, after = event_costs(under_trace(first_repeated=6))
+    assert (before.change, before.lost_s) == (0, 0)
+    assert (after.change, after.lost_s, after.repeated_steps, after.first_step_s) == (-3, 6 * 1.625, 2, 11.375)
+
+
+def test_a_step_that_is_under_way_at_an_event_counts_in_part():
+    run = Timeline(stretch(0, range(11), 3), [Event(4.5, EventKind.JOIN)], seconds=10)
+    assert [cost.lost_s for cost in event_costs(run)] == [0, 0]
+
+
+def test_only_a_process_that_ends_on_a_living_node_is_a_restart(monkeypatch, tmp_path):
+    processes = {"a": set(), "b": set()}
+    monkeypatch.setattr(runs, "_training_processes", lambda node: processes[node])
+    run = runs.Run(SimpleNamespace(nodes=processes.keys()), None, tmp_path)
+    run.count_restarts()
+    assert run.survivor_restarts is None
+    for now, restarts in [({"a": {1, 2}, "b": {3}}, 0), ({"a": {1, 2}, "c": {4}}, 0), ({"a": {5, 6}, "c": {4}}, 1)]:
+        processes.clear()
+        processes.update(now)
+        run.count_restarts()
+        assert run.survivor_restarts == restarts
+
+
+def test_a_part_that_fails_loses_its_old_result_and_no_other_part(monkeypatch, tmp_path):
+    def measure(contender, *arguments, **options):
+        if contender == "tessera":
+            raise SystemExit("It hangs.")
+        return with_restarts()
+
+    monkeypatch.setattr(runs, "measure", measure)
+    folder = tmp_path / "results"
+    folder.mkdir()
+    without_restarts().save(folder / "tessera_churn.json")
+    options = ["--folder", str(folder), "--logs", str(tmp_path), "--json", str(tmp_path / "figures"), "--costs"]
+
+    main(["nodes", "--only", "t*_churn", *options])
+    figures = json.loads((tmp_path / "figures").read_text())["figures"]
+    assert (figures["results_measured"], figures["results_failed"]) == (1, 1)
+    assert [path.name for path in folder.iterdir()] == ["torchft_churn.json"]
+    with pytest.raises(SystemExit, match="No part matches"):
+        main(["nodes", "--only", "churn"])
