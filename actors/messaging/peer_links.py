@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
+from actors.membership.state.statements import Evidence
 from actors.messaging.gossip_driver import GossipDriver, GossipTransport
 from actors.messaging.send_queues import SendLimits, SendQueues
 from actors.run_events.base import RunEvent
@@ -116,7 +117,8 @@ class PeerLinks:
             evidence = "" if departure.statement is None else departure.statement.evidence.name.lower()
             reason = f"gossip reports it dead ({evidence})" if evidence else "it has left the mesh"
             self._queues.drop(peer_id)
-            self._tell(events.PeerLost(peer_id, reason, gone=True, said_goodbye=not evidence))
+            is_refused = departure.statement is not None and departure.statement.evidence is Evidence.REFUSED
+            self._tell(events.PeerLost(peer_id, reason, gone=True, said_goodbye=not evidence, is_refused=is_refused))
         elif peer_id in self._up:
             self._tell(self._peer_up(peer_id))
 

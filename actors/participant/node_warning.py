@@ -1,4 +1,4 @@
-"""What a participant does when it is warned that its node will go: it hands its stage over, or else saves the run."""
+"""What a participant does when it is warned that its node will go: it hands its stage over, or else saves it."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from actors.membership.state.statements import MemberState
 from actors.participant.runtime import ParticipantRuntime
 from actors.run_events.nodes import NodeEnding
 from actors.run_events.run_end import RESTART
+from actors.steps.recovery.replaced_stages import replaces_stages
+from actors.steps.shared.events import LeaveOverdue
 
 POLL_INTERVAL_S = 0.25
-SUCCESSOR_S = 30.0
-"""The time in which a successor has to show up in the mesh. After it, the cluster is taken to have no room for one."""
 
 # The time that is kept for a checkpoint: at least half of the notice, and more for a large stage or a slow step.
 SAVE_S = 10.0
@@ -20,22 +20,25 @@ SAVE_BYTES_PER_S = 200e6
 
 
 async def leave_in_time(runtime: ParticipantRuntime, notice_s: float, why: str) -> None:
-    """Leave the run within `notice_s`. If nobody else has this stage in time, stop the run with a checkpoint.
+    """Leave the run within `notice_s`, so that no committed step is lost.
 
-    The driver then starts the run again from that checkpoint. Either way, no committed step is lost.
+    If nobody else has this stage in time, the run saves its newest commit, and the others wait in place for a newcomer.
+    Only if none of them stays, the run stops with a checkpoint, and the driver starts it again.
     """
     clock = asyncio.get_running_loop().time
     warned_at = clock()
     runtime.log.add(NodeEnding(runtime.spec.name, why, max(0, round(notice_s))))
     runtime.leave(why)
+    is_urgent = False
     while runtime.log.ended_at is None:
-        if runtime.spec.checkpoint.url and _is_last_replica(runtime):
-            patience_s = notice_s - max(notice_s / 2, _save_s(runtime))
-            if not _has_successor(runtime):
-                patience_s = min(patience_s, SUCCESSOR_S)
-            if clock() - warned_at >= patience_s:
+        is_overdue = clock() - warned_at >= notice_s - max(notice_s / 2, _save_s(runtime))
+        if is_overdue and runtime.spec.checkpoint.url and _is_last_replica(runtime):
+            if not _others_can_wait(runtime):
                 runtime.stop(RESTART, save=True)
                 return
+            if not is_urgent:
+                is_urgent = True
+                runtime.handle(LeaveOverdue())
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -59,7 +62,8 @@ def _is_last_replica(runtime: ParticipantRuntime) -> bool:
     return not replicas & _staying(runtime) & context.peers.reachable
 
 
-def _has_successor(runtime: ParticipantRuntime) -> bool:
-    """Whether a participant is on its way to this stage, or has yet to get one."""
-    records = runtime.gossip.core.records
-    return any(records[peer].stage in (-1, runtime.spec.stage.index) for peer in _staying(runtime))
+def _others_can_wait(runtime: ParticipantRuntime) -> bool:
+    """Whether a member stays that can admit a newcomer to this stage."""
+    if runtime.protocol is None or not replaces_stages(runtime.protocol.context):
+        return False
+    return bool(runtime.protocol.context.view.peers & _staying(runtime))

@@ -445,7 +445,8 @@ class ParticipantRuntime:
             context.me.peer_id,
             *context.peers.gone,
         }
-        return context.step <= 0 and (stage == self._first_stage or not others)
+        has_returned = self.spec.is_supervised and bool(context.decision.rollbacks)  # all replicas may need it then
+        return context.step <= 0 and (stage == self._first_stage or not others or has_returned)
 
     def _serve(self, stage: int) -> None:
         """Serve the stage that the run has assigned to this participant."""

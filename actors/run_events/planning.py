@@ -156,7 +156,7 @@ class ReplicaStandsIn(RunEvent):
 
     participant: str
     stage: int
-    template = "{participant} moves to stage {stage}, which is lost and will be loaded from a checkpoint"
+    template = "{participant} moves to stage {stage}, which is lost and will be loaded from its newest saved state"
 
 
 @event("moves", Severity.INFO)

@@ -168,6 +168,8 @@ class ShardSupervisor:
 
         Without the run's corpus, the participant serves its stage, but originates no microbatches.
         """
+        if self._spec.is_supervised:  # after a restart, the run chooses its rollback before the shards are built
+            self._list_snapshots()
         is_lacking = not await self._open_tokens()
         self._data_ok |= not self._spec.trains  # it has all that this run needs
         self._opened = True

@@ -248,6 +248,7 @@ class Dispatcher:
         (peers.presumed.add if presumed else peers.presumed.discard)(peer)
         peers.reachable.add(peer)
         peers.gone.pop(peer, None)
+        peers.ended.discard(peer)
         if peers.presumed and not presumed:
             self._context.mesh.link_formed(peer)
         if not self._context.finished:
@@ -258,6 +259,8 @@ class Dispatcher:
         peer = lost.peer
         if lost.gone and peer not in context.peers.gone and not lost.said_goodbye:
             context.notify(PeerUnreachable(context.named(peer), lost.reason))
+        if lost.is_refused or lost.said_goodbye:
+            context.peers.ended.add(peer)
         context.lose_peer(peer, lost.reason, gone=lost.gone)
 
     def _tick(self, stalled_s: float) -> None:

@@ -51,6 +51,10 @@ WITHOUT_HEAD_S = 60.0
 """After this time without its head, Ray ends a node."""
 SETTLE_S = 2500.0
 
+# The time until a driver knows that a raylet refuses connections, and that it does not answer.
+REFUSAL_S = 0.75
+RAYLET_S = 1.5
+
 
 @dataclass
 class Node:
@@ -58,6 +62,8 @@ class Node:
     verdict_s: float
     """The time for which Ray's head has to miss it, before it declares it dead."""
     is_off: bool = False
+    refuses: bool = False
+    """Whether only its processes are gone, as with a pod, so that its machine refuses connections."""
     is_dead: bool = False
     """By the head's word."""
     frozen_until: float = 0.0
@@ -122,8 +128,8 @@ class Started:
 class Happening:
     at: float
     kind: str
-    """`add`, `kill`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh`, `kill-process`, `error`,
-    `kill-shards` or `full-disk`."""
+    """`add`, `kill`, `kill-pod`, `drain`, `freeze`, `cut` (from all others), `cut-head`, `cut-mesh`, `kill-process`,
+    `error`, `kill-shards` or `full-disk`."""
     nodes: tuple[int, ...] = ()
     seconds: float = 0.0
 
@@ -138,8 +144,8 @@ class Outcome:
 
 
 @cache
-def _reference(stages, steps):
-    spec = base_spec(stages, 1, steps=steps)
+def _reference(stages, steps, microbatches):
+    spec = base_spec(stages, 1, steps=steps, num_microbatches=microbatches)
     return reference(spec, CountingTokens(spec))
 
 
@@ -188,8 +194,9 @@ class NodesWorld:
         if what.kind == "add":
             self.nodes.append(Node(self.slots, self.rng.uniform(10.0, 45.0), seen_at=self.now))
         for node in (self.nodes[number] for number in numbers):
-            if what.kind == "kill":
+            if what.kind in ("kill", "kill-pod"):
                 node.is_off = True
+                node.refuses = what.kind == "kill-pod"
             elif what.kind == "drain":
                 node.ends_at = min(node.ends_at, self.now + what.seconds)
             elif what.kind == "freeze":
@@ -232,7 +239,7 @@ class NodesWorld:
             node = self.nodes[int(one.state.node)]
             home = one.home
             if node.is_off or (one.is_killed and self._reaches_head(node)):
-                self.world.crash(home, machine=node.is_off)
+                self.world.crash(home, machine=node.is_off and not node.refuses)
                 home.gone = True
             elif home.runtime is not None and home.up and self._reaches_head(node):
                 home.runtime.allow_votes_in_memory(one.ban_restart)
@@ -265,7 +272,7 @@ class NodesWorld:
         layout = replace(self.spec.layout, replicas=replicas)
         room = self.growth.room(self.now, self._node_states())
         places = [node for slot in range(self.slots) for node, count in room.items() if slot < count]
-        training = _reference(layout.stages, self.spec.train.steps)
+        training = _reference(layout.stages, self.spec.train.steps, self.spec.train.num_microbatches)
         seed = self.seed + 1_000_000 * len(self.outcome.restarts)
         spec = replace(self.spec, layout=layout)
         self.world = RuntimeWorld(
@@ -310,6 +317,10 @@ class NodesWorld:
                 self.reached = max([self.reached, *(record.commit for record in list(runtime.log.records)[-1:])])
             has_ended = one.home.gone and self._reaches_head(self.nodes[int(one.state.node)])
             one.state = replace(one.state, silent_s=self.now - one.answered_at, is_dead=one.is_killed or has_ended)
+            node = self.nodes[int(one.state.node)]
+            is_silent = one.state.silent_s > RAYLET_S and not (node.refuses or self._reaches_head(node))
+            is_off = node.refuses and one.state.silent_s > REFUSAL_S
+            one.state = replace(one.state, is_node_off=is_off, is_node_silent=is_silent)
         present = [one for one in watched if self._answers(one) and one.state.phase not in ("left", "failed")]
         observer = max(present, key=lambda one: (one.state.is_member, one.state.view), default=None)
         status = observer.home.runtime.status() if observer is not None and self.now % 1 == 0 else None
@@ -323,8 +334,7 @@ class NodesWorld:
         for action in actions:
             self.world.trace.add(self.world.now, "driver", action)
             self._carry_out(action)
-        missed = [one for one in seen.participants if 1.5 < one.silent_s < 15]
-        if silent := [one.name for one in missed if not self._reaches_head(self.nodes[int(one.node)])]:
+        if silent := [one.name for one in seen.participants if one.is_node_silent and one.silent_s < 15]:
             for one in filter(self._answers, self.started.values()):
                 one.home.inside(one.home.runtime.gossip.nodes_silent, silent)
         for start, (due, names) in list(self.starting.items()):

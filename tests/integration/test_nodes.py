@@ -15,6 +15,11 @@ from tests.worlds.trace import Violation
 pytestmark = pytest.mark.slow
 
 
+def steps_repeated(world):
+    decisions = world.world.invariants.decisions
+    return sum(step - commit for step, commit in decisions[max(decisions)].rollbacks)
+
+
 def names(outcome):
     return [type(event).__name__ for event in outcome.events]
 
@@ -135,14 +140,14 @@ def test_without_room_a_drained_stage_is_saved_and_the_run_goes_on_smaller(tmp_p
 def test_a_warning_that_is_shorter_than_a_step_loses_none(tmp_path, second):
     world = NodesWorld(1, tmp_path, 2, 1, steps=4, nodes=3, compute_s=6.0)
     outcome = world.play([Happening(second, "drain", (1,), 30.0)])
-    assert [lost for _, lost in outcome.restarts] == [0]
+    assert (outcome.restarts, steps_repeated(world)) == ([], 0)
 
 
 @pytest.mark.parametrize(("replicas", "warned", "nodes"), [(1, (1,), 3), (2, (1, 2, 3), 5)])
 def test_googles_notice_loses_no_step(tmp_path, replicas, warned, nodes):
     world = NodesWorld(1, tmp_path, 2, replicas, steps=12, nodes=nodes)
     outcome = world.play([Happening(2, "drain", warned, CLOUDS["gcp"].notice_s - POLL_INTERVAL_S)])
-    assert [lost for _, lost in outcome.restarts] == [0]
+    assert (outcome.restarts, steps_repeated(world)) == ([], 0)
 
 
 @pytest.mark.parametrize(("stages", "snapshot_interval", "newest"), [(1, 3, 6), (1, 4, 5), (2, 4, 5)])

@@ -57,6 +57,10 @@ class LeaveRequest(AskingMessage):
 
     slot: int
     generation: int
+    is_urgent: bool = False
+    """Its node is about to go. If it is the last of its stage, the run pauses and saves, and then lets it go."""
+    saved_commit: int = -1
+    """The commit of which another node has its snapshot, if that has to do without a checkpoint."""
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.recovery.local_snapshots import PauseSnapshots
 from actors.steps.shared.checkpoint_rules import is_guest
 from actors.steps.shared.effects import Departed
-from actors.steps.shared.events import Interrupted, LeaveRequested
+from actors.steps.shared.events import Interrupted, LeaveOverdue, LeaveRequested
 from actors.steps.shared.hooks import DecisionChange
 from actors.steps.shared.part import Part, on_event, on_message, on_timer
 from actors.steps.shared.step_state import StepContext
@@ -87,6 +87,15 @@ class Departure(Part):
             self.request_leave()
             self._self_report.request_admission()
 
+    @on_event(LeaveOverdue)
+    def hurry(self, event: LeaveOverdue) -> None:
+        """Ask the others to save the run and to let this one go, although nobody else has its stage."""
+        process = self._context.process
+        process.leaves_urgently = True
+        process.saved_commit = event.saved_commit
+        if not self.go():
+            self.request_leave()
+
     def go(self) -> bool:
         """Leave if this participant wants to and is not needed; return whether it leaves.
 
@@ -157,7 +166,11 @@ class Departure(Part):
         """Tell all voters that this one wants to leave, and again after a heartbeat."""
         context = self._context
         context.timeouts.after(context.now, ("depart",), context.setup.heartbeat_s, "")
-        context.send_voters(LeaveRequest(context.decision.slot, context.me.generation))
+        process = context.process
+        request = LeaveRequest(
+            context.decision.slot, context.me.generation, process.leaves_urgently, process.saved_commit
+        )
+        context.send_voters(request)
 
 
 # How a member saves and ends when a scheduler takes its machine, which may leave it only seconds.

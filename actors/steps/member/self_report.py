@@ -15,6 +15,7 @@ from actors.steps.consensus.planned_route import Attempt
 from actors.steps.consensus.room import COUNTED
 from actors.steps.recovery.checkpoint_messages import StoreAccess
 from actors.steps.rounds.stage_worker import StageWorker
+from actors.steps.shared.checkpoint_rules import is_step_saved
 from actors.steps.shared.effects import Departed
 from actors.steps.shared.founders import holders_of, is_contributor
 from actors.steps.shared.part import Part, on_message, on_timer
@@ -213,9 +214,12 @@ class SelfReport(Part):
     @property
     def needed(self) -> bool:
         """Whether no voter serves this stage. Then a participant that holds its parameters must not leave, voter or
-        not. One that returns takes them along, and brings them back."""
+        not. One that returns takes them along, and brings them back. One whose node goes only has to save them."""
         context = self._context
         if context.setup.members_return:
+            return False
+        process = context.process
+        if process.leaves_urgently and (is_step_saved(context) or process.saved_commit == context.step):
             return False
         return context.held.commit >= 0 and not [m for m in context.view.replicas(context.me.stage) if m != context.me]
 

@@ -24,7 +24,8 @@ class StageState(Part):
 
     When a commit is decided, it lets the shards apply the average that the decision names. If they lack the commit
     before it, or the average is not here, it discards their work, and `StateFetcher` catches up. It also replaces
-    shards that do not answer, or that hold a commit which a rollback has given up.
+    shards that do not answer. Those that hold a commit which a rollback has given up load an earlier one in place on a
+    Ray cluster, and are replaced elsewhere.
 
     Args:
         context: shared state; `context.held` is written here.
@@ -54,6 +55,8 @@ class StageState(Part):
         self._fetcher = fetcher
         self._rollback_reason: str | None = None
         """Why a rollback has last replaced the shards. Their loss for this reason is no failure."""
+        self._has_missed_rollback = False
+        """Whether the shards that are being built were begun before the last rollback."""
         self._overdue_reason: str | None = None
         """The missed deadline for which the shards were last replaced."""
 
@@ -76,6 +79,12 @@ class StageState(Part):
         if context.setup.resumed_timeline < 0 and event.initial:
             context.held.commit = 0
             note_hash(context, event.parameter_hash)
+        has_missed_rollback = self._has_missed_rollback
+        self._has_missed_rollback = False
+        lacks_start = context.step == 0 and not event.initial and 0 not in context.rollback_candidates
+        if has_missed_rollback and lacks_start and context.setup.is_supervised:
+            self._replace_shards("shards without the pretrained weights")
+            return
         if context.ready:
             self._self_report.send()
         context.parameters_changed()
@@ -105,6 +114,7 @@ class StageState(Part):
         context.notify(StateDropped(context.me.name, reason, planned, reason == self._overdue_reason, after_error))
         context.held.commit = -1
         context.held.applying = None
+        context.held.is_abandoned = False
         context.held.built = False
         context.held.hashing = False
         for key in ("apply", "load", "export", "hash"):
@@ -157,11 +167,12 @@ class StageState(Part):
             self._apply(change.decision, change.before)
 
     def _roll_back(self, before: Returns) -> None:
-        """Keep what the shards hold if it is on the present timeline; else build new shards."""
+        """Keep what the shards hold if it is on the present timeline; else give it up."""
         context = self._context
         held = self._context.held
         rollbacks = self._context.decision.rollbacks
         if not held.built:
+            self._has_missed_rollback = True
             return
         newest = held.commit if held.applying is None else held.applying.commit
         valid = newest <= context.step and timeline_of(before, newest) == timeline_of(rollbacks, newest)
@@ -169,8 +180,25 @@ class StageState(Part):
         if valid and held.applying is None and not held.loading and not held.restoring:
             context.out.append(effects.Discard())
             return
-        held_before = f"commit {newest}" if newest >= 0 else "a state that is not whole"
-        reason = f"{context.me.name} gives up {held_before}: the run returned to commit {rollbacks[-1][1]}"
+        if context.setup.is_supervised and (context.step > 0 or 0 in context.rollback_candidates):
+            self._go_back_in_place(keeps_commit=valid and not held.loading)
+        else:
+            self._replace_shards(f"commit {newest}" if newest >= 0 else "a state that is not whole")
+
+    def _go_back_in_place(self, *, keeps_commit: bool) -> None:
+        """Keep the shards, with their links and compiled kernels. What they have begun to apply or load ends first."""
+        held = self._context.held
+        self._context.out.append(effects.Discard())
+        if not keeps_commit:
+            held.is_abandoned = held.applying is not None or held.loading
+            held.commit = -1
+            held.initial = False
+
+    def _replace_shards(self, given_up: str) -> None:
+        context = self._context
+        reason = (
+            f"{context.me.name} gives up {given_up}: the run returned to commit {context.decision.rollbacks[-1][1]}"
+        )
         self._rollback_reason = reason
         context.out.append(effects.RestartShards(reason, is_planned=True))
         self._lose(reason)
@@ -209,8 +237,9 @@ class StageState(Part):
             context.timeouts.done(context.now, ("apply",))
             context.held.commit = applying.commit
             note_hash(context, event.parameter_hash)
-            context.held.applied = applying
-            self._provider.applied(applying)
+            if not context.held.is_abandoned:
+                context.held.applied = applying
+                self._provider.applied(applying)
         else:
             if not event.parameter_hash:
                 request_hash(context)

@@ -255,7 +255,8 @@ class CheckpointSaver(Part):
         """Begin the checkpoint anew, since a member that has restarted knows nothing of an earlier attempt."""
         context = self._context
         is_leaders = (peer, message.slot) == (context.leader.peer_id, context.decision.slot)
-        is_expected = context.setup.orders_checkpoints or context.step in context.saved.before_retry
+        setup = context.setup
+        is_expected = setup.orders_checkpoints or setup.is_supervised or context.step in context.saved.before_retry
         if not (is_expected and is_leaders):
             context.ignore("an order for a checkpoint that is not the leader's")
         elif context.setup.checkpoint_interval:

@@ -38,6 +38,8 @@ class LocalSnapshots(Part):
         """The commit whose snapshot was requested last."""
         self._earlier: int | None = None
         """The commit of the snapshot that is being restored, if it is older than the step under way."""
+        self._restored: int | None = None
+        """The commit whose restore was begun last."""
         self._dropped: set[tuple[int, int]] = set()
 
     def decided(self, change: DecisionChange) -> None:
@@ -46,7 +48,17 @@ class LocalSnapshots(Part):
             self._context.saved.snapshots = frozenset()
             self.shards_lost()
         elif change.rolled_back:
+            self._asked = -1  # that commit may come again
+            context = self._context
+            if context.setup.is_supervised and context.held.restoring and self._restored != context.step:
+                self._abandon_restore()
             self.tidy()
+
+    def _abandon_restore(self) -> None:
+        """The shards stay. They finish it before they begin the next one, and its answer is ignored."""
+        self._context.held.restoring = False
+        self._context.timeouts.cancel(("load",))
+        self._context.timeouts.cancel(("fetch",))
 
     @on_event(SnapshotsListed)
     def listed(self, event: SnapshotsListed) -> None:
@@ -146,6 +158,7 @@ class LocalSnapshots(Part):
             self._load(earlier)
         else:
             return False
+        self._restored = context.step if self._earlier is None else self._earlier
         context.held.restoring = True
         context.held.commit = -1  # the shards hold neither the one nor the other meanwhile, nor after a failure
         return True
@@ -187,11 +200,16 @@ class LocalSnapshots(Part):
         if context.saved.unusable_checkpoints.get(place) != failure:
             context.notify(CheckpointNotLoaded(context.me.name, context.me.stage, event.commit, event.reason))
         context.saved.unusable_checkpoints[place] = failure
+        if self._is_abandoned(event.commit):
+            return
         context.held.restoring = False
         context.timeouts.cancel(("fetch",))
         if not event.damaged:
             self._retry_later()
         context.parameters_changed()
+
+    def _is_abandoned(self, commit: int) -> bool:
+        return self._restored not in (None, commit)
 
     def _retry_later(self) -> None:
         context = self._context
@@ -221,7 +239,7 @@ class LocalSnapshots(Part):
     def restored(self, event: StateRestored) -> None:
         """The state is in the shards."""
         context = self._context
-        if context.held.restoring:
+        if context.held.restoring and not self._is_abandoned(event.commit):
             context.held.restoring = False
             context.timeouts.done(context.now, ("load",))
             context.timeouts.cancel(("fetch",))

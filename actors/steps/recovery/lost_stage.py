@@ -11,6 +11,7 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, MemberRepor
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.recovery.rebalance import patience_s
+from actors.steps.recovery.replaced_stages import awaited_until, newest_rollback, replaces_stages, without_taker
 from actors.steps.recovery.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
 from actors.steps.shared.checkpoint_rules import others_have_store
 from actors.steps.shared.effects import ListCheckpoints
@@ -67,7 +68,7 @@ class LostStageWatch:
             return NoRollback(f"{why}, and a leader with a checkpoint store has to choose the checkpoint")
         if self._since == math.inf:
             self._since = context.now
-            if returns_to_checkpoints(setup) or self._compares_with_checkpoints:
+            if returns_to_checkpoints(setup):
                 context.out.append(ListCheckpoints())  # the members that knew of the newest one may be lost
         due_at = max(map(self._awaited_until, lost))
         listed_by = self._since + min(setup.heartbeat_s, setup.min_timeout_s)
@@ -95,23 +96,12 @@ class LostStageWatch:
                 result = by_snapshots if isinstance(by_snapshots, Decision) else result
         else:
             result = snapshot_rollback(context, member_reports, admission_queue, lost)
-            if self._compares_with_checkpoints and isinstance(result, Decision):
-                listed = context.saved.listed_at >= self._since
-                by_checkpoint = checkpoint_rollback(context, member_reports, admission_queue, lost, listed=listed)
-                if isinstance(by_checkpoint, Decision) and by_checkpoint.step > result.step:
-                    result = by_checkpoint
         if isinstance(result, Decision):
             return self._propose(result, lost, member_reports, admission_queue)
         if returns_to_checkpoints(setup) and not context.timeouts.is_running(("lost",)):
             context.timeouts.after(context.now, ("lost",), setup.min_timeout_s, "")
             context.out.append(ListCheckpoints())
         return NoRollback(f"{why}, and {result.reason}")
-
-    @property
-    def _compares_with_checkpoints(self) -> bool:
-        """A driver would restart from the newest checkpoint, so snapshots must not lose more steps than that."""
-        setup = self._context.setup
-        return setup.is_supervised and setup.checkpoint_interval > 0
 
     def _propose(
         self, rollback: Decision, lost: Sequence[int], member_reports: MemberReports, admission_queue: AdmissionQueue
@@ -153,6 +143,45 @@ class LostStageWatch:
                 damaged = (context.setup.resumed_timeline, context.step) if first.damaged else None
                 return StartFailure(reason, damaged)
         return None
+
+
+class ReplacedStages(LostStageWatch):
+    """The policy on a Ray cluster; see `replaced_stages.py`."""
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._has_waited_for_store = False
+
+    def apply_policy(
+        self, missing: Sequence[int], member_reports: MemberReports, admission_queue: AdmissionQueue
+    ) -> Decision | NoRollback:
+        """Return the rollback to propose, or why there is none. See `LostStageWatch`."""
+        context = self._context
+        setup = context.setup
+        lost = lost_stages(context, member_reports, missing)
+        why = f"no participant that can be reached has the newest weights of stage {', '.join(map(str, missing))}"
+        if not lost:
+            self._since = math.inf
+            return NoRollback(why)
+        if leaves_rollback_to_others(context):
+            return NoRollback(f"{why}, and a leader with a checkpoint store has to choose the checkpoint")
+        # The members that knew of the newest checkpoint may be lost, and a store that has failed may be back.
+        if not self._since <= context.now < self._since + setup.min_timeout_s:
+            self._has_waited_for_store = self._since < math.inf
+            self._since = context.now
+            context.out.append(ListCheckpoints())
+        patience_s = max(awaited_until(context, stage) for stage in lost) - context.now
+        context.timeouts.after(context.now, ("lost",), patience_s if patience_s > 0 else setup.heartbeat_s, "")
+        if empty := without_taker(context, lost):
+            return NoRollback(f"stage {', '.join(map(str, empty))} has no participant, and waits for a newcomer")
+        is_listed = context.saved.listed_at >= self._since
+        # At the first commit, a taker gets its stage as the founders did.
+        if patience_s > 0 or context.step <= setup.first_commit or not (is_listed or self._has_waited_for_store):
+            return NoRollback(why)
+        result = newest_rollback(context, member_reports, admission_queue, lost, listed=is_listed)
+        if isinstance(result, NoRollback):
+            return NoRollback(f"{why}, and {result.reason}")
+        return self._propose(result, lost, member_reports, admission_queue)
 
 
 # The policy for lost stages in a club or among invited sites, where a missing stage is usually only switched off.
@@ -224,7 +253,9 @@ def lost_stage_watch(context: StepContext) -> LostStageWatch:
     for make in _OTHER_WATCH.all():
         if (watch := make(context)) is not None:
             return watch
-    return ReturningStages(context) if context.setup.awaits_stages else LostStageWatch(context)
+    if context.setup.awaits_stages:
+        return ReturningStages(context)
+    return ReplacedStages(context) if replaces_stages(context) else LostStageWatch(context)
 
 
 def all_reports(member_reports: MemberReports, admission_queue: AdmissionQueue) -> dict[str, MemberReport]:

@@ -22,7 +22,13 @@ from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue
-from actors.steps.shared.checkpoint_rules import best_after_rollback, known_manifests, manifests_to_name, without_store
+from actors.steps.shared.checkpoint_rules import (
+    best_after_rollback,
+    is_guest,
+    known_manifests,
+    manifests_to_name,
+    without_store,
+)
 from actors.steps.shared.effects import ListCheckpoints
 from actors.steps.shared.founders import founders_among, is_contributor, is_overdue_source, is_trusted_source
 from actors.steps.shared.save_costs import follows_cost, returns_to_checkpoints
@@ -132,7 +138,10 @@ def checkpoint_rollback(
         usable &= known_manifests(context).keys()
     if context.setup.resumed_timeline >= 0:
         usable.add((context.setup.resumed_timeline, context.setup.first_commit))
-    damaged = {name for one in reports.values() for name, why in one.unusable_checkpoints.items() if why.damaged}
+    witnesses = list(reports.values())
+    if context.setup.is_supervised:  # there, a newcomer loads the checkpoint of the step before it is admitted
+        witnesses += [join.report for peer, join in admission_queue.joiners.items() if not is_guest(context, peer)]
+    damaged = {name for one in witnesses for name, why in one.unusable_checkpoints.items() if why.damaged}
     usable = {place for place in usable if f"{place[0]}/{place[1]}" not in damaged}
     if commit is not None and not (usable := {place for place in usable if place[1] == commit}):
         return NoRollback(f"the members have no checkpoint of commit {commit}")
@@ -206,6 +215,16 @@ def _initial_rollback(
     found = _candidates(context, member_reports, admission_queue, lost, holding=0)
     if empty := ", ".join(str(stage) for stage in sorted(lost) if not found[stage]):
         return NoRollback(f"there is no checkpoint yet; the run begins again when a newcomer has built stage {empty}")
+    return _rollback(context, admission_queue, found, 0, None)
+
+
+def first_commit_rollback(
+    context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue, lost: Collection[int]
+) -> Decision | NoRollback:
+    """Return to commit 0, in a run whose participants can all get the initial weights by themselves."""
+    found = _candidates(context, member_reports, admission_queue, lost)
+    if empty := ", ".join(str(stage) for stage in sorted(lost) if not found[stage]):
+        return NoRollback(f"no reachable participant can build stage {empty}")
     return _rollback(context, admission_queue, found, 0, None)
 
 

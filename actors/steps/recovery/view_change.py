@@ -22,6 +22,7 @@ from actors.steps.migrations.committees import lacks_committee
 from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.recovery.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.recovery.rebalance import due_move, founder_move, may_serve, patience_s, stage_founders, successor
+from actors.steps.recovery.replaced_stages import replaces_stages, surplus_replica, without_taker
 from actors.steps.recovery.rollback import lost_stages
 from actors.steps.shared.checkpoint_rules import has_store, manifests_to_name, without_store
 from actors.steps.shared.founders import founders_among, is_contributor, is_trusted_source
@@ -172,6 +173,9 @@ class _Draft:
         standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in spares)
         sizes = Counter(serving(context).values())
         standing_by.subtract({stage: context.setup.layout.holders_of(stage) for stage in strength})
+        empty_stages = set()
+        if waiting.stage_requests and replaces_stages(context):
+            empty_stages = set(without_taker(context, strength))
         for peer, wanted in waiting.stage_requests.items():
             if peer in self.assignments or peer not in context.peers.reachable or peer in context.peers.gone:
                 continue
@@ -200,6 +204,9 @@ class _Draft:
                 if not is_needed and waiting.waited_for_stage(peer) < UNNOTICED_LOSS_S:
                     continue
                 chooses |= replaces
+            if empty_stages:  # the run stands still without them, so wishes and spares come later
+                poor = {**poor, **dict.fromkeys(empty_stages, -math.inf)}
+                wanted = replace(wanted, preferred_stage=-1)
             stage = stage_for(context, peer, wanted, poor, drafted, chooses=chooses)
             if stage is None:
                 fits = stage_for(context, peer, wanted, poor, drafted) is not None
@@ -213,6 +220,7 @@ class _Draft:
             self.tickets = tickets
             self.shares = drafted
             self.assignments[peer] = (stage,)
+            empty_stages.discard(stage)
             if wanted.spare:
                 self.spares.add(peer)
                 standing_by[stage] += 1
@@ -237,6 +245,16 @@ class _Draft:
             if self._may_shrink if self._context.setup.members_return else is_replaced:
                 del self.members[peer]
 
+    def release_saved(self) -> None:
+        """Remove the members that cannot wait for a successor, once the step's state outlasts them."""
+        context = self._context
+        waiting = self._admission_queue
+        saved = [peer for peer in waiting.urgent if peer in self.members and waiting.is_saved(peer)]
+        has_work_left = context.step < context.last_step
+        if has_work_left and self.members.keys() - waiting.leaving.keys():  # somebody has to admit the newcomers
+            for peer in saved:
+                del self.members[peer]
+
     def succeed(self) -> None:
         """Send a replica of another stage to take the place of the last one of a stage, which wants to leave."""
         view = self._context.view
@@ -252,7 +270,11 @@ class _Draft:
 
     def stand_in(self, lost: Collection[int]) -> None:
         """Move a replica to a lost stage for which no newcomer has come."""
-        found = stand_in(self._context, lost, self._admission_queue.leaving)
+        leaving = self._admission_queue.leaving
+        if replaces_stages(self._context):
+            found = surplus_replica(self._context, self._member_reports, leaving)
+        else:
+            found = stand_in(self._context, lost, leaving)
         if found is not None and self._has_room(newcomer=""):
             peer, stage = found
             del self.members[peer]
@@ -311,9 +333,11 @@ def next_view(
         # The rollback also restores the stages whose members are here, but have lost their state.
         draft.admit(lost_stages(context, member_reports, member_reports.missing_stages()) if lost else ())
         draft.assign(without_work)
-        if lost and (draft.view, draft.assignments) == (view.members, decision.assignments):
+        may_stand_in = lost or replaces_stages(context)
+        if may_stand_in and (draft.view, draft.assignments) == (view.members, decision.assignments):
             draft.stand_in(lost)
-    if idle and not spent:
+        draft.release_saved()
+    if idle and not spent and not awaits_save(context, waiting, member_reports):  # all are writers of that checkpoint
         draft.release()
         if draft.view == view.members and (draft.tickets, draft.shares.groups) == (decision.tickets, decision.groups):
             # Moves count on decided shares.
@@ -383,6 +407,15 @@ def next_view(
     return ViewChange(proposal, tuple(draft.events), denied)
 
 
+def awaits_save(context: StepContext, waiting: AdmissionQueue, member_reports: MemberReports) -> bool:
+    """Whether a stage's last replica is about to go with its node, so that no further step may be committed."""
+    if not waiting.urgent or context.step >= context.last_step or member_reports.missing_stages():
+        return False
+    workers = member_reports.workers()
+    staying = {member_reports.stage_of(peer) for peer in workers if peer not in waiting.leaving}
+    return any(peer in waiting.urgent and member_reports.stage_of(peer) not in staying for peer in workers)
+
+
 def lets_leave(context: StepContext, waiting: AdmissionQueue, member_reports: MemberReports) -> bool:
     """Whether a member could leave, or get a successor, if nothing were counted."""
     if not waiting.leaving:
@@ -423,9 +456,12 @@ class EmptyStages(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """All stages are served again."""
+        times = self._context.times
         if change.next_step or change.rolled_back:
-            self._context.times.stage_lost_at.clear()
-            self._context.times.fetch_ends_by.clear()
+            times.stage_lost_at.clear()
+            times.fetch_ends_by.clear()
+            holders = change.decision.holders  # one may have been lost between its report and the decision
+            times.member_lost_at = {peer: at for peer, at in times.member_lost_at.items() if peer in holders}
 
     def slot_begun(self) -> None:
         """The view may have a stage without a member."""
@@ -460,12 +496,15 @@ class EmptyStages(Part):
         """Note the time if the lost peer was the last trusted member of its stage."""
         self._founder_changed(peer)
         member = self._context.view.member(peer)
+        if member is not None:
+            self._context.times.member_lost_at.setdefault(peer, self._context.now)
         if member is not None and is_trusted_source(self._context, peer) and self._is_empty(member.stage):
             self._context.times.stage_lost_at[member.stage] = self._context.now
 
     def peer_up(self, peer: str) -> None:
         """Stop counting a stage as lost if the peer that is back is a trusted member of it."""
         self._founder_changed(peer)
+        self._context.times.member_lost_at.pop(peer, None)
         if (member := self._context.view.member(peer)) is not None and is_trusted_source(self._context, peer):
             self._context.times.stage_lost_at.pop(member.stage, None)
 
@@ -479,6 +518,8 @@ def _stages_to_restore(context: StepContext, member_reports: MemberReports) -> l
     """Return the stages that have lost all members, if a checkpoint will bring them back."""
     setup = context.setup
     empty = context.times.stage_lost_at
+    if replaces_stages(context):  # there, the rollback itself admits the newcomers
+        return []
     if not empty or setup.on_stage_lost is not LostStagePolicy.ROLLBACK or context.step <= setup.first_commit:
         return []
     if context.saved.newest_checkpoint == NO_CHECKPOINT and setup.resumed_timeline < 0:

@@ -13,7 +13,7 @@ from actors.run_events.planning import NoMicrobatchDone
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
-from actors.steps.recovery.view_change import lets_leave
+from actors.steps.recovery.view_change import awaits_save, lets_leave
 from actors.steps.rounds.averages import AveragingRounds
 from actors.steps.rounds.exact_planner import Planner
 from actors.steps.rounds.led_slot import LedSlot
@@ -72,7 +72,7 @@ class WorkPhase(BaseWorkPhase):
         progress = slot.planner.round
         if progress.begun >= progress.length or context.peers.stopping or progress.is_repeating or progress.is_full():
             return False
-        if self._switch_offs.going:
+        if self._switch_offs.going or awaits_save(context, slot.admission_queue, slot.member_reports):
             return False
         if context.outlasts_losses or not lets_leave(context, slot.admission_queue, slot.member_reports):
             return True

@@ -20,7 +20,7 @@ from actors.steps.pipeline.member_reports import MemberReports
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.recovery.admission_queue import AdmissionQueue
 from actors.steps.recovery.lost_stage import leaves_rollback_to_others, lost_stage_watch
-from actors.steps.recovery.view_change import next_view
+from actors.steps.recovery.view_change import awaits_save, next_view
 from actors.steps.rounds.averages import RoundAverages
 from actors.steps.rounds.cut_orders import cut_averaging, cut_plan
 from actors.steps.rounds.planner import RoundPlanner
@@ -166,6 +166,8 @@ class LeaderBroadcast:
         before = context.view.peers
         after = decided.decision.view.peers
         others = context.peers.reachable - {context.me.peer_id}
+        if context.setup.is_supervised and decided.decision.record is None:
+            after |= others & decided.decision.assignments.keys()  # joiners would ask only after a heartbeat
         for address in context.mesh.decision_addresses(before, after, others):
             context.send(address, decided)
 
@@ -180,7 +182,8 @@ class PauseReason(enum.Enum):
     SWITCHING_OFF = "switching off"
     """A member of a hosted run saves its state before it goes."""
     SAVING = "saving"
-    """A part has raised an exception, and the run writes a checkpoint before it tries the step again."""
+    """The run writes a checkpoint before it tries a step again that has raised an exception, or before a stage's last
+    replica goes with its node."""
     AWAITING_ROWS = "awaiting rows"
     """A live source works on the step's rows. Its driver has the deadline."""
     TOO_FEW_PROMISES = "too few promises"
@@ -239,6 +242,8 @@ class LedSlot:
         self.paused: Pause | None = None
         self.proposal: Decision | None = None
         """The decision to vote on."""
+        self.saving_ends_by = math.inf
+        """When `saves_for_leaver` ends, if the store fails and the node is still there."""
         self.has_worked = False
         """Whether the leader has got as far as to know what members hold."""
         self._stuck_heartbeats = self._unendorsed_heartbeats = 0
@@ -275,6 +280,17 @@ class LedSlot:
         if has_halted or not (progress.is_local and progress.losses) or context.now >= context.times.round_ends_by:
             return True
         return bool(reports.missing_stages()) or not (reports.origins() and reports.has_route)
+
+    @property
+    def saves_for_leaver(self) -> bool:
+        """Whether the step is given up for a last replica whose node goes. Complete local steps are committed first."""
+        context = self.context
+        progress = self.planner.round
+        if not awaits_save(context, self.admission_queue, self.member_reports) or (
+            progress.is_local and progress.losses
+        ):
+            return False
+        return context.now < self.saving_ends_by
 
     @property
     def is_spent(self) -> bool:

@@ -211,6 +211,10 @@ class BaseWorkPhase(Phase, ABC):
             return LeaderPhase.VOTE
         if self._switch_offs.halts():
             return self.name
+        if slot.saves_for_leaver:
+            slot.saving_ends_by = min(slot.saving_ends_by, context.now + self._save_limit_s())
+            self._pause_for_checkpoint()
+            return self.name
         reports = slot.member_reports
         if readmitted := reports.readmit():
             slot.planner.planned = False
@@ -286,10 +290,14 @@ class BaseWorkPhase(Phase, ABC):
         self._saving_since = min(self._saving_since, context.now)
         if context.now >= self._saving_since + self._save_limit_s():
             return False
-        saver.order(self._slot.member_reports.workers())
+        self._pause_for_checkpoint()
+        return True
+
+    def _pause_for_checkpoint(self) -> None:
+        context = self._context
+        self._checkpoint_saver.order(self._slot.member_reports.workers())
         self._slot.pause(PauseReason.SAVING, silent=True)
         context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
-        return True
 
     def _reloads(self) -> bool:
         """Whether the step begins from a checkpoint. An early plan would use only the first replica to load."""
@@ -514,6 +522,8 @@ class BaseAveragePhase(Phase):
     def requested(self) -> LeaderPhase:
         """Newcomers need not wait for a long average that outlasts their decision. Rare turns let it commit."""
         context = self._context
+        if self._slot.saves_for_leaver:
+            return self._break_off("a stage's last replica has to be saved")
         if not self._slot.averaging.can_resume or context.now < self._looked_at + context.setup.min_timeout_s:
             return self.name
         self._looked_at = context.now

@@ -39,6 +39,11 @@ def others_have_store(context: StepContext) -> bool:
     return not has_store(context, context.me.peer_id) and any(has_store(context, peer) for peer in members)
 
 
+def is_step_saved(context: StepContext) -> bool:
+    """Whether the step under way can begin without any member's state: from a checkpoint, or as the run began."""
+    return context.step <= max(context.setup.first_commit, context.saved.newest_checkpoint[1])
+
+
 def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
     """Return the holders of a commit that get a part of its checkpoint, in order -> stage.
 

@@ -455,6 +455,8 @@ class PeerLost:
     """The mesh holds it dead, or it left: it should lose its vote."""
     said_goodbye: bool = False
     """Whether the peer has left the mesh. The decision that lets it leave may arrive later."""
+    is_refused: bool = False
+    """Whether its machine refuses connections to it, so that its process has ended."""
 
 
 @dataclass(frozen=True)
@@ -493,6 +495,13 @@ class LeaveRequested:
     """A user, or the machine, wants this participant to leave as soon as nothing is lost by it."""
 
     reason: str
+
+
+@dataclass(frozen=True)
+class LeaveOverdue:
+    """A participant that wants to leave cannot wait for a successor any longer; see `LeaveRequest.is_urgent`."""
+
+    saved_commit: int = -1
 
 
 @dataclass(frozen=True)
@@ -560,6 +569,7 @@ Event = (
     | StopRequested
     | SaveAndStop
     | LeaveRequested
+    | LeaveOverdue
     | Interrupted
     | Tick
     | ShardAnswer

@@ -122,12 +122,14 @@ class HeldParameters:
     """Whether something that was fetched from other replicas is on its way into the shards."""
     restoring: bool = False
     """Whether a state is on its way from the local disk or the checkpoint store into the shards."""
+    is_abandoned: bool = field(default=False, kw_only=True)
+    """Whether a rollback has given up the commit that is being applied or loaded."""
     data_ok: bool = False
     """Whether this participant has the run's corpus and tokenizer."""
     reads_tokens: bool = False
     """See `ShardsReady`."""
     initial: bool = True
-    """Whether the shards were built with the values of commit 0."""
+    """Whether the shards were built with the values of commit 0, and no rollback has made them give up a later one."""
     lacks_weights: bool = False
     """Whether they cannot be built until frozen weights are fetched."""
     hashing: bool = False
@@ -160,6 +162,8 @@ class KnownPeers:
     """Reachable ones whose link has not formed yet; see `PeerUp`."""
     gone: dict[str, str] = field(default_factory=dict)
     """Peers that the mesh holds dead, or that left -> why."""
+    ended: set[str] = field(default_factory=set, kw_only=True)
+    """Those of them whose process is known to have ended. The others may only be frozen, or cut off."""
     names: dict[str, str] = field(default_factory=dict)
     """Names of peers, for messages: those that are not in the committed view, too."""
     tickets: dict[str, str] = field(default_factory=dict)
@@ -184,6 +188,7 @@ class KnownPeers:
         for known in (self.capacities, self.gone, self.names, self.tickets, self.generations, self.stores):
             known.pop(peer, None)
         self.groups.pop(peer, None)
+        self.ended.discard(peer)
 
     def holder(self, peer: str) -> str:
         """Return who speaks through a peer: one ticket, a group of them or a delegate can bring several keys."""
@@ -263,7 +268,7 @@ class SavedStates:
 
 @dataclass
 class ThisProcess:
-    """How this process was started. `Departure` sets `leaving`, and `Interruption` sets `is_interrupted`."""
+    """How this process was started. `Departure` notes that it leaves, and `Interruption` sets `is_interrupted`."""
 
     memory: int = 0
     """Bytes that this machine has for a stage; 0: not known."""
@@ -275,6 +280,9 @@ class ThisProcess:
     """Whether its stored vote is from a copied or restored folder, so that it may be an old one."""
     leaving: bool = False
     """Whether this participant wants to leave the run."""
+    leaves_urgently: bool = field(default=False, kw_only=True)
+    """See `LeaveRequest.is_urgent`, also for the next field."""
+    saved_commit: int = field(default=-1, kw_only=True)
     is_interrupted: bool = False
     """Whether it is about to be killed. It then lets no further step be committed with its work."""
 
@@ -290,6 +298,8 @@ class DecisionTimes:
     changed_at: float = 0.0
     stage_lost_at: dict[int, float] = field(default_factory=dict)
     """Stage -> when its last reachable member was lost, until a step is committed. Written by `EmptyStages`."""
+    member_lost_at: dict[str, float] = field(default_factory=dict, kw_only=True)
+    """Unreachable peer that was a member in this step -> since when. Written by `EmptyStages`."""
     fetch_ends_by: dict[int, float] = field(default_factory=dict, kw_only=True)
     """Stage that no founder holds -> until when one may fetch it from contributors. Written by the `TrustPolicy`."""
     step_s: float = field(default=0.0, kw_only=True)
@@ -474,6 +484,10 @@ class StepContext:
 
     def parameters_changed(self) -> None:
         """Tell all parts whether the shards hold what the step under way needs."""
+        held = self.held
+        if held.is_abandoned and held.applying is None and not held.loading:
+            held.is_abandoned = False
+            held.commit = -1
         if self.ready:
             self.everyone.parameters_ready()
         elif self.held.applying is None:

@@ -15,6 +15,8 @@ from sharding.config import LayoutConfig
 ABSENT_S = 8.0
 """A participant that is silent for this long gets a replacement, before Ray has judged its node. With less, one whose
 process only restarts gets one too."""
+NODE_ABSENT_S = 3.0
+"""The same if its node is silent, too. A replacement for a node that was only frozen costs no step."""
 SETTLE_S = 5.0
 """A newcomer reserves its own room when it has started. Until Ray shows that, its node seems to have more room."""
 VERDICT_S = 10.0
@@ -158,7 +160,7 @@ class Growth:
         """Yield the participants to start or dismiss. `starting`: the starts under way, with their names."""
         counted = self._going.union(*starting.values())
         staying = [one for one in seen.participants if one.name not in counted]
-        present = [one for one in staying if one.silent_s < ABSENT_S]
+        present = [one for one in staying if not is_absent(one)]
         workers = [one for one in present if not one.is_spare]
         spares = [one for one in present if one.is_spare]
         lacking_workers = self._workers - self._count_healthy(workers) - sum(start.workers for start in starting)
@@ -213,6 +215,12 @@ class Growth:
             self._going.add(surplus.name)
             self._dismissed_at[surplus.name] = now
             yield Dismiss(surplus.name)
+
+
+def is_absent(participant: ParticipantState) -> bool:
+    """Whether a participant is taken to be gone, although Ray may not have judged it yet."""
+    patience_s = NODE_ABSENT_S if participant.is_node_silent else ABSENT_S
+    return participant.is_dead or participant.is_node_off or participant.silent_s >= patience_s
 
 
 def _spread(count: int, room: dict[str, int], load: Counter[str]) -> Counter[str]:

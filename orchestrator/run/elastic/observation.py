@@ -40,6 +40,10 @@ class ParticipantState:
     """Why it has failed, or stops the run."""
     is_at_fault: bool = False
     """Whether it has failed with an error of its own, and not with the whole run."""
+    is_node_off: bool = False
+    """Whether its node's raylet refuses connections. Ray takes ten seconds or more to declare that node dead."""
+    is_node_silent: bool = False
+    """Whether that raylet does not answer at all. The node may be off, frozen or cut off."""
 
 
 @dataclass(frozen=True)

@@ -138,4 +138,6 @@ def _has_guests(status: MeshStatus) -> bool:
 
 def _is_missed(name: str, losses: Losses, silent_s: float) -> bool:
     """Whether the driver has lost a participant, too."""
-    return name in losses.dead or (name in losses.living and losses.living[name].silent_s >= silent_s)
+    if (state := losses.living.get(name)) is None:
+        return name in losses.dead
+    return state.is_node_off or state.silent_s >= silent_s

@@ -1,9 +1,10 @@
 """Decides how a run goes on when it has lost more than its participants can repair. Pure.
 
     voters are lost, however many ────────────────────> remove them; see `quorum.py`
+    a stage's last replica is gone ───────────────────> wait; the mesh gives it to a newcomer, and goes back in place
     the others cannot go on ──────they save───────────┐
-    a stage's last replica is warned ──it saves───────┼──all leases end──> restart from the newest checkpoint
-    a stage's last replica is dead ───────────────────┘
+    the last member is warned ────it saves────────────┼──all leases end──> restart from the newest checkpoint
+    no member is left ────────────────────────────────┘
 
 A node that Ray has declared dead may only be cut off, and its participants may train on. So a restart gets a new
 timeline and new participants only once the old ones have lost their leases.
@@ -65,7 +66,7 @@ class Recovery:
         self._dead_since: dict[str, float] = {}
         """When each was first seen to be gone for good. Minus infinity if it has said itself that it has ended."""
         self._failure = ""
-        """That of the last holder that has failed."""
+        """The error, if any, with which the last holder of a stage has ended."""
         self._view = -1
         """The newest view that any participant has reported."""
         self._quorum = QuorumRepair(self._stages, has_attached=has_attached)
@@ -79,6 +80,12 @@ class Recovery:
         """The stages that members with tickets serve. This driver has not started those."""
         self._have_guests_quorum = False
         """If so, they may go on unseen, since they need no lease. The driver then never restarts the run."""
+
+    @property
+    def lost_stages(self) -> list[int]:
+        """The stages that have no member any more. The others wait in place until newcomers are admitted to them."""
+        held = {*self._holders.values(), *self._guests}
+        return [stage for stage in range(self._stages) if stage not in held]
 
     def handle(self, now: float, seen: Observation) -> Iterator[Action]:
         """Yield what is due."""
@@ -106,7 +113,10 @@ class Recovery:
         if living:  # otherwise the driver has to see how the last ones have ended
             yield from (Forget(one.name) for one in seen.participants if self._is_fenced(now, one.name))
         yield from (Kill(one.name) for one in living if one.silent_s > HUNG_S)
-        if lost := self.lost_stages:
+        if self._waits_for_node(living):  # that may take hours, and a restart would not shorten it
+            self._paused_since = math.inf
+        can_replace = self._may_lose_stage and self._view > 0 and bool(self._holders) and not self._failure
+        if (lost := self.lost_stages) and not can_replace:
             yield from self._without_stages(now, lost, has_culprit=any(one.is_at_fault for one in seen.participants))
         elif self._view <= 0 and self._dead_since:  # the first decision needs every founder
             self._stop(now, "A participant was lost before the first step", save=False)
@@ -124,12 +134,12 @@ class Recovery:
                 del self._holders[one.name]
             if one.phase in ENDED or one.is_dead or one.node not in seen.nodes:
                 self._dead_since[one.name] = -math.inf if one.phase in ENDED else now
-                if self._holders.pop(one.name, None) is not None:
+                if (stage := self._holders.pop(one.name, None)) is not None and stage in self.lost_stages:
                     self._failure = one.end_reason if one.phase == RunPhase.FAILED else ""
         self._view = max([self._view, *(one.view for one in seen.participants)])
         if (status := seen.status) is not None and status.committed_view > 0:
             has_lost = any(vote.lost for vote in status.votes) or bool(self._dead_since)
-            is_paused = has_lost and (status.phase == RunPhase.PAUSED or lacks_quorum(status))
+            is_paused = has_lost and (self._is_member_paused(seen) or lacks_quorum(status))
             self._paused_since = min(self._paused_since, now) if is_paused else math.inf
             self._note_members(now, status, {one.name for one in seen.participants})
 
@@ -145,11 +155,15 @@ class Recovery:
     def _is_fenced(self, now: float, name: str) -> bool:
         return now - self._dead_since.get(name, math.inf) >= FENCE_S
 
-    @property
-    def lost_stages(self) -> list[int]:
-        """The stages of which no living participant has the state."""
-        held = {*self._holders.values(), *self._guests}
-        return [stage for stage in range(self._stages) if stage not in held]
+    def _is_member_paused(self, seen: Observation) -> bool:
+        """Only the leader says that a stage is missing, and the status may be another member's."""
+        members = (one for one in seen.participants if one.is_member and one.name not in self._dead_since)
+        return any(one.phase == RunPhase.PAUSED and one.view == self._view for one in members)
+
+    def _waits_for_node(self, living: Sequence[ParticipantState]) -> bool:
+        """Whether more stages have no participant than newcomers are without a stage."""
+        empty = set(self.lost_stages) - {one.stage for one in living}
+        return len(empty) > sum(one.stage < 0 for one in living)
 
     def _without_stages(self, now: float, lost: Sequence[int], *, has_culprit: bool) -> Iterator[Action]:
         """An error that has begun with one participant may be that of its node, such as a broken GPU."""

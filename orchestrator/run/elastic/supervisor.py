@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future, wait
+from dataclasses import replace
 
 import grpc
 import ray
@@ -28,7 +29,7 @@ from orchestrator.run.cluster.machines import NODE_ID, Machine, describe, machin
 from orchestrator.run.cluster.memory_check import RecomputingNeededError
 from orchestrator.run.control.driver_note import DriverNote
 from orchestrator.run.control.run_connection import RunConnection
-from orchestrator.run.elastic.growth import Growth
+from orchestrator.run.elastic.growth import Growth, is_absent
 from orchestrator.run.elastic.newcomers import Newcomers
 from orchestrator.run.elastic.observation import (
     Action,
@@ -99,7 +100,7 @@ class Supervisor:
         self._needs = participant_spec(config, "", None, 0).needs
         self._growth = Growth(layout, config.train.num_microbatches)
         self._demand = Demand(self._needs)
-        self._silent_nodes = _SilentNodes()
+        self._raylets = _Raylets()
         self._machines: list[Machine] = []
         self._head = _PatientHead()
         self._looked_at = 0.0
@@ -159,7 +160,7 @@ class Supervisor:
             self._looked_at = now
         self._status = status or self._status
         events = [event for one in polled for event in one.events]
-        seen = Observation(self._nodes(), [_state(one, now) for one in polled], status, events)
+        seen = Observation(self._nodes(), self._states(polled, now), status, events)
         self._report_silent_nodes(seen, polled)
         for event, node in self._newcomers.news():
             self._telemetry.report(event)
@@ -169,7 +170,7 @@ class Supervisor:
             self._carry_out(action, polled)
         if self._recovery.may_grow:
             living = [one for one in seen.participants if one.node in seen.nodes and one.phase not in ENDED]
-            self._newcomers.note_stages({one.name: one.stage for one in living if not one.is_dead})
+            self._newcomers.note_stages({one.name: one.stage for one in living if not is_absent(one)})
             for action in self._growth.handle(now, seen, self._newcomers.under_way):
                 self._carry_out(action, polled)
             self._demand.set(self._growth.lacking, seen.nodes)
@@ -179,12 +180,25 @@ class Supervisor:
     def _nodes(self) -> dict[str, NodeState]:
         return {one.node_id: NodeState(_name(one), one.room_for(self._needs)) for one in self._machines}
 
+    def _states(self, polled: Sequence[PolledParticipant], now: float) -> list[ParticipantState]:
+        """Return what is known of each participant, with the answer of its raylet if it owes one itself."""
+        states = [_state(one, now) for one in polled]
+        raylets = {machine.node_id: machine.raylet for machine in self._machines}
+        missed = {one.node: raylets[one.node] for one in states if one.silent_s and one.node in raylets}
+        errors = self._raylets.errors(missed)
+        return [
+            replace(
+                one,
+                is_node_off=one.silent_s > 0 and errors.get(one.node) == grpc.StatusCode.UNAVAILABLE,
+                is_node_silent=one.silent_s > 0 and errors.get(one.node) == grpc.StatusCode.DEADLINE_EXCEEDED,
+            )
+            for one in states
+        ]
+
     def _report_silent_nodes(self, seen: Observation, polled: Sequence[PolledParticipant]) -> None:
         """Tell some participants. Each checks for itself, and gossip spreads the verdict."""
         missed = [one for one in seen.participants if 0 < one.silent_s < REPORTED_S]
-        raylets = {machine.node_id: machine.raylet for machine in self._machines}
-        silent = self._silent_nodes.among({one.node: raylets[one.node] for one in missed if one.node in raylets})
-        if names := [one.name for one in missed if one.node in silent or one.node not in raylets]:
+        if names := [one.name for one in missed if one.is_node_silent or one.node not in seen.nodes]:
             for witness in [one for one in polled if one.is_answering][:WITNESSES]:
                 witness.launched.actor.nodes_silent.remote(names)
 
@@ -376,23 +390,24 @@ class _PatientHead:
 
 ANSWER_S = 1.0
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
-"""What Ray's head calls, too. Any answer counts, also a refusal."""
+"""What Ray's head calls, too. Any answer shows that the raylet lives."""
 
 
-class _SilentNodes:
+class _Raylets:
     """Asks the raylets of suspected nodes, in the background."""
 
     def __init__(self) -> None:
         self._asked: set[str] = set()
-        self._silent: set[str] = set()
+        self._results: dict[str, grpc.StatusCode] = {}
 
-    def among(self, suspected: Mapping[str, str]) -> set[str]:
-        """Return the nodes whose raylet has not answered the last question. `suspected`: id -> the raylet's address."""
-        self._silent.intersection_update(suspected)
+    def errors(self, suspected: Mapping[str, str]) -> dict[str, grpc.StatusCode]:
+        """Return node -> how its raylet has failed the last question. `suspected`: id -> the raylet's address."""
+        for node in set(self._results).difference(suspected):
+            self._results.pop(node, None)
         for node in suspected.keys() - self._asked:
             self._asked.add(node)
             threading.Thread(target=self._ask, args=(node, suspected[node]), name="ask-raylet", daemon=True).start()
-        return set(self._silent)
+        return {node: status for node, status in dict(self._results).items() if status != grpc.StatusCode.OK}
 
     def _ask(self, node: str, address: str) -> None:
         status = grpc.StatusCode.OK
@@ -401,8 +416,5 @@ class _SilentNodes:
                 channel.unary_unary(HEALTH_CHECK)(b"", timeout=ANSWER_S)
             except grpc.RpcError as error:
                 status = error.code()
-        if status == grpc.StatusCode.DEADLINE_EXCEEDED:
-            self._silent.add(node)
-        else:
-            self._silent.discard(node)
+        self._results[node] = status
         self._asked.discard(node)
