@@ -17,7 +17,7 @@ import ray
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.cluster.address import ClusterUnreachableError
 from orchestrator.run.control.run_connection import RunConnection
-from orchestrator.run.local.active_runs import ActiveRun
+from orchestrator.run.local.active_runs import ActiveRun, runs_folder
 from orchestrator.run.local.local_cluster import keep_local_cluster
 from orchestrator.run.local.orphans import differing_settings
 from orchestrator.run.local.run_claim import is_under_way
@@ -66,6 +66,8 @@ def find_living_site(note: ActiveRun, given: RunConfig, connect: Callable[[str, 
         if not own:
             if given.site.starts_all:
                 _wait_for_strays(note.run_id)
+                # With the note, the next start would have to wait until the claim of the store has run out.
+                (runs_folder() / f"{note.run_id}.json").unlink(missing_ok=True)
             return None
         _check_same_command(note, given)
         specs = answers_in_time([actor.spec.remote() for actor in own.values()], ANSWER_S)

@@ -166,12 +166,13 @@ def _start(config: RunConfig, command_line: str, local: bool, console: Console, 
     news: list[RunEvent] = []
     kind = kind_of_site(config)
     is_quiet = not (kind.needs_warnings or config.telemetry.verbose)
-    is_named_by_job = config.ray.address == SLURM and not config.run_id
+    is_named = bool(config.run_id)
+    is_named_by_job = config.ray.address == SLURM and not is_named
     config = resolve_config(config, None if is_quiet else console, news.append)
     if not local and (finished := collect_before_start(config, say)):
         say(f"There is nothing left to train. The finished model is in {finished}.")
         return EXIT_CODES["finished"]
-    config = with_store(config, say)
+    config = with_store(config, say, is_named=is_named)
     if is_named_by_job:  # only now is it known whether the job continues an open run, whose public line must stay
         config = dataclasses.replace(config, run_id=resumed_run_id(config) or config.run_id)
     config = with_choices(config, functools.partial(survey, config, starts_cluster=local), say)

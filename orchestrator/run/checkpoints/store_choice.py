@@ -16,6 +16,7 @@ from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids, newest_
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.manifest import CHANGES, Manifest
+from checkpoint.storage.run_claims import read_claims
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import canonical_url, is_same_folder
 from orchestrator.artifacts.saved.changed_settings import saved_settings
@@ -29,7 +30,6 @@ from orchestrator.migrations.stored_settings import as_hashed, omitted
 from orchestrator.run.checkpoints.carried_over import saved_run
 from orchestrator.run.checkpoints.own_training import differences, has_same_shape, is_same_training, own_checkpoint
 from orchestrator.run.checkpoints.store_claim import is_used_here, wait_for_other_machines, why_in_use
-from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.participants.site_tickets import check_site_keeps_model
 from orchestrator.run.slurm.job import restart_count
 from orchestrator.telemetry.ledger.genesis import settings_hash
@@ -40,16 +40,19 @@ MAX_NAMED = 3
 """A message names this many unfinished trainings, and this many settings of each."""
 
 
-def with_store(config: RunConfig, say: Callable[[str], None], *, begins_anew: bool = False) -> RunConfig:
+def with_store(
+    config: RunConfig, say: Callable[[str], None], *, begins_anew: bool = False, is_named: bool = False
+) -> RunConfig:
     """Return the config with its store, and with `checkpoint.resume` if it continues the training in there.
 
     Args:
         config: with its data fingerprint.
         say: called with each sentence for the user.
         begins_anew: without `checkpoint.url`, take a new folder. A test must not depend on earlier ones.
+        is_named: whether the user has chosen the run's id. It may then train beside a run with the same settings.
 
     Raises ConfigError if the folder for models cannot be read, if a run on another machine saves to the store, or if
-    this is a Ray job whose training is under way already.
+    this training is under way already.
     """
     # A config from a checkpoint has these of its own launch.
     config = _with(config, copies="", is_own_folder=False, applied_choice=_choice_of(config.checkpoint))
@@ -71,7 +74,7 @@ def with_store(config: RunConfig, say: Callable[[str], None], *, begins_anew: bo
             models.stat()
         if begins_anew:
             return _with(config, url=_unused(models, _folder_name(config)))
-        return _with_own_folder(config, models, say)
+        return _with_own_folder(config, models, say, is_named=is_named)
     except (CheckpointError, OSError) as error:
         why = str(getattr(error, "strerror", None) or error).rstrip(".")
         raise ConfigError(
@@ -107,38 +110,37 @@ def _with_named_store(config: RunConfig, say: Callable[[str], None]) -> RunConfi
     return _continuing(config, settings.url)
 
 
-def _with_own_folder(config: RunConfig, models: Path, say: Callable[[str], None]) -> RunConfig:
+def _with_own_folder(config: RunConfig, models: Path, say: Callable[[str], None], *, is_named: bool) -> RunConfig:
     """Take the first folder of these settings that has their unfinished training; else the first free one."""
     name = _folder_name(_with(config, resume=canonical_url(config.checkpoint.resume)))
     for url in map(str, sorted(models.glob("*/"))):
         if _is_of_this_job(url, config) and not why_in_use(Store.open(url), config, say):
             return _continuing(config, url)
     free = ""
+    in_use: dict[str, str] = {}
     # Earlier releases have named the folder by `checkpoint.resume` as it was spelled.
     for url in dict.fromkeys([*_numbered(models, name), *_numbered(models, _folder_name(config))]):
         store = Store.open(url)
         if why := why_in_use(store, config, say):
-            _refuse_repeated_job(config, url, why)
-            say(f"{url} is not free: {why}. This run takes another folder.")
+            in_use[url] = why
         elif _is_unfinished(url, config):
             return _continuing(config, url)
         elif not (saved := [one for one in catalog(store) if one.state is not CheckpointState.UNFINISHED]):
             free = free or url
         elif all(one.state is not CheckpointState.GOOD for one in saved):
             say(f"The training in {url} cannot be continued, so this run begins again: {saved[0].problems[0]}")
+    for url, why in in_use.items():
+        # Each start of a command has another id, so only the folder shows that it would pay for one training twice.
+        if not is_named or config.run_id in read_claims(Store.open(url)):
+            raise ConfigError(
+                f"This training exists already in {url}: {why}. Stop that run first, or give this one a run_id of its "
+                "own to train the same twice."
+            )
+        say(f"{url} is not free: {why}. This run takes another folder.")
     if config.site.trains:
         for line in _other_trainings(models, config):
             say(line)
     return _with(config, url=free or _unused(models, name))
-
-
-def _refuse_repeated_job(config: RunConfig, url: str, why: str) -> None:
-    """Each submission of a job has another id, so only the folder shows that it would pay for one training twice."""
-    if config.run_id and config.run_id == job_run_id():
-        raise ConfigError(
-            f"This job's training exists already in {url}: {why}. Stop that run first, or give this job "
-            "a run_id of its own to train the same twice."
-        )
 
 
 def _unused(models: Path, name: str) -> str:

@@ -28,6 +28,7 @@ from checkpoint.storage.store import Store
 from orchestrator.artifacts.saved.saved_tokenizer import save_tokenizer
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.held_out import save_held_out
+from orchestrator.run.local.orphans import may_live_elsewhere
 from orchestrator.run.local.processes import is_running
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.telemetry.format.text import size
@@ -159,6 +160,7 @@ def why_in_use(
         if claim.process_table == process_table():
             # A process that seems younger than the claim may be its writer, if the clock was set since.
             is_in_doubt = claim.process not in (0, os.getpid()) and is_running(claim.process)
+            is_in_doubt |= claim.process != os.getpid() and may_live_elsewhere(claim.run)
             if _lives_here(claim, same=claim.run == config.run_id) or (
                 is_in_doubt and not has_run_out(store, claim, say)
             ):

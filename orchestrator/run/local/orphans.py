@@ -11,6 +11,7 @@ from checkpoint.storage.file_lock import is_locked
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import SLURM, RunConfig
 from orchestrator.run.local.active_runs import ActiveRun, runs_folder
+from orchestrator.run.local.local_cluster import is_local_cluster
 from orchestrator.run.local.run_claim import site_claim_name
 
 DRIVER_SECTIONS = ("public", "telemetry")
@@ -63,6 +64,18 @@ def orphaned_run(config: RunConfig) -> ActiveRun | None:
                 note.check_reachable()
                 return note
     return None
+
+
+def may_live_elsewhere(run_id: str) -> bool:
+    """Whether a driver of this machine has not ended its run, whose participants may be on a cluster's other nodes."""
+    note = ActiveRun.read(runs_folder() / f"{run_id}.json")
+    if note is None or is_local_cluster(note.address):
+        return False
+    try:
+        note.check_reachable()
+    except OSError, UnicodeError:
+        return False
+    return True
 
 
 def _written_at(path: Path) -> float:

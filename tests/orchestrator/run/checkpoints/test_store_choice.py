@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
+import socket
 import subprocess
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.environment.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.checkpoints import store_claim
 from orchestrator.run.checkpoints.store_choice import with_store
+from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.ray_job import DESCRIPTION
 from tests.checkpoint.support.small_checkpoint import save
 from tests.hub import loadable
@@ -25,7 +27,7 @@ from tests.hub import loadable
 
 def start(folder: Path, *settings: str) -> RunConfig:
     given = [f"telemetry.output={folder}", "train.steps=20", "model.vocab_size=256", "run_id=new", *settings]
-    return with_store(load(str(RUN_CONFIGS / "quickstart.yaml"), given), print)
+    return with_store(load(str(RUN_CONFIGS / "quickstart.yaml"), given), print, is_named="run_id=twin" in settings)
 
 
 def train(config: RunConfig, commit: int) -> None:
@@ -60,7 +62,9 @@ def test_a_training_that_is_under_way_keeps_its_folder(tmp_path: Path, monkeypat
     monkeypatch.setattr(store_claim, "is_under_way", lambda run: run == "first")
     with store_claim.claimed_store(first, print):
         train(first, 7)
-        second = start(tmp_path).checkpoint
+        with pytest.raises(ConfigError, match=r"training exists already in .*: run first is under way"):
+            start(tmp_path)
+        second = start(tmp_path, "run_id=twin").checkpoint
     assert (second.url, second.resume) == (f"{first.checkpoint.url}-2", "")
 
 
@@ -87,6 +91,31 @@ def test_a_training_is_continued_if_another_program_has_the_process_id_of_its_dr
     url = killed_at_step_7(tmp_path, process=os.getppid(), started=1)
     os.utime(Path(url) / "runs" / "first.json", (1, 1))
     assert start(tmp_path).checkpoint.resume == url
+
+
+@pytest.mark.parametrize("is_renewed", [True, False])
+def test_participants_on_other_nodes_keep_the_training_of_a_dead_driver(tmp_path, monkeypatch, is_renewed):
+    """The new command differs in a setting of its nodes, so it does not attach to them."""
+    url = killed_at_step_7(tmp_path, process=0)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(store_claim, "has_run_out", lambda *arguments: not is_renewed)
+    with socket.create_server(("127.0.0.1", 0)) as head:
+        ActiveRun("first", f"127.0.0.1:{head.getsockname()[1]}", "", 0).write()
+        if is_renewed:
+            with pytest.raises(ConfigError, match="training exists already"):
+                start(tmp_path)
+        else:
+            assert start(tmp_path).checkpoint.resume == url
+    assert start(tmp_path).checkpoint.resume == url, "their cluster has ended"
+
+
+def test_a_run_that_lives_on_another_machine_is_not_begun_again_under_its_name(tmp_path, monkeypatch):
+    first = start(tmp_path, "run_id=twin")
+    with store_claim.claimed_store(first, print):
+        monkeypatch.setattr(store_claim, "process_table", lambda: "elsewhere")
+        monkeypatch.setattr(store_claim, "has_run_out", lambda *arguments: False)
+        with pytest.raises(ConfigError, match="training exists already"):
+            start(tmp_path, "run_id=twin")
 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])
