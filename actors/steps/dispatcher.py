@@ -21,6 +21,7 @@ from actors.steps.pipeline.messages import Forward
 from actors.steps.recovery.checkpoint_messages import (
     CheckpointAnnounced,
     PartWritten,
+    SaveOwed,
     StageComplete,
     StillSaving,
     StoreAccess,
@@ -55,7 +56,7 @@ ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
 """Parts of which the first sees each hook before the second, and why. All others see it in any order."""
 ADMITTING = {"slot_begun", "parameters_ready", "parameters_hashed"}
 """The hooks after which the messages in the `ReorderBuffer` are tried again."""
-FOUNDERS_ONLY = (CheckpointAnnounced, PartWritten, StageComplete, StillSaving, StoreAccess, ChangeSettings)
+FOUNDERS_ONLY = (CheckpointAnnounced, PartWritten, StageComplete, StillSaving, SaveOwed, StoreAccess, ChangeSettings)
 """The messages that are ignored if they come from a contributor of an open run."""
 MAX_OWN_MESSAGES = 100_000
 """The most messages that a participant may send to itself within one event. More are a bug."""

@@ -239,6 +239,7 @@ RULES: dict[type[Message], Rule | None] = {
     durability.StageComplete: _served,
     durability.CheckpointAnnounced: None,
     durability.StillSaving: None,
+    durability.SaveOwed: None,
     durability.Stopping: None,
     durability.HandingOver: None,
     durability.Halted: None,

@@ -82,6 +82,7 @@ FOUNDERS_MESSAGES: tuple[type[Message], ...] = (
     durability.StageComplete,
     durability.CheckpointAnnounced,
     durability.StillSaving,
+    durability.SaveOwed,
     durability.Halted,
     durability.SaveOrdered,
     durability.Validated,

@@ -157,11 +157,21 @@ class RunStop(Part):
         if self._saved_in != context.decision.slot:
             self._saved_in = context.decision.slot
             self._announce()
+        if context.setup.checkpoint.is_on_nodes and not context.has_quorum:
+            self._order_in_place_of_leader()
         self.checkpoints_changed()
 
+    def _order_in_place_of_leader(self) -> None:
+        """Several may have been asked to stop. Each order begins the checkpoint again, so only the first gives one."""
+        context = self._context
+        here = context.view.peers & context.peers.reachable
+        if min(context.peers.stopping & here, default="") == context.me.peer_id:
+            self._saver.order_if_interrupted(here)
+
     def checkpoints_changed(self) -> None:
-        """End the run if its last checkpoint exists, or has failed."""
-        if self._commit is not None and self._saver.is_settled(self._commit):
+        """End the run if its last checkpoint exists, or has failed and is not ordered again."""
+        is_ordered_again = self._context.setup.checkpoint.is_on_nodes and self._saver.lacks_a_keeper
+        if self._commit is not None and not is_ordered_again and self._saver.is_settled(self._commit):
             self._end()
 
     @on_timer("stop")

@@ -64,6 +64,17 @@ class StillSaving(Message):
 
 
 @dataclass(frozen=True)
+class SaveOwed(Message):
+    """From a member to the leader, and from there to all: the last checkpoint has lost a writer, so another is due."""
+
+    members_only = True
+
+    timeline: int
+    commit: int
+    """The commit that the step under way leads to."""
+
+
+@dataclass(frozen=True)
 class Stopping(Message):
     """To all, repeatedly: a user has asked the sender to stop the run with a last checkpoint."""
 
@@ -99,7 +110,7 @@ class Halted(Message):
 
 @dataclass(frozen=True)
 class SaveOrdered(Message):
-    """From the leader of a hosted run to all: write a checkpoint of the newest commit, or begin it again."""
+    """To all, from the leader or from one who stops the run: write the newest commit's checkpoint, perhaps again."""
 
     members_only = True
 

@@ -5,7 +5,7 @@ SavePart ─> PartWritten (to the stage) ─> all parts: FinalizeStage ─> Stag
 
 The first reachable replica finalizes the stage, and the first reachable holder of the commit writes the manifest. If it
 fails, the next one repeats that, which does no harm. The part of a lost replica is written by another one that still
-holds the commit. Receipts are opaque here.
+holds the commit. Once none does, the next commit gets a checkpoint instead. Receipts are opaque here.
 
 A checkpoint that is being written is finished, and those that are due meanwhile are skipped. One that the run waits
 for, such as its last one, is not: each writer begins its part of that when it has written the earlier one.
@@ -37,6 +37,7 @@ from actors.steps.recovery.checkpoint_messages import (
     CheckpointAnnounced,
     PartWritten,
     SaveOrdered,
+    SaveOwed,
     StageComplete,
     StillSaving,
     Validated,
@@ -93,6 +94,8 @@ class CheckpointSaver(Part):
         """Messages about a checkpoint that has not begun here."""
         self._watched: CheckpointProgress | None = None
         """The newest checkpoint of which this participant writes no part."""
+        self._broken = NO_CHECKPOINT
+        """The newest checkpoint that has lost a writer."""
         self._order_at = -math.inf
         """When this member, as the leader, may order a checkpoint again."""
         self._warned: set[int] = set()
@@ -108,6 +111,7 @@ class CheckpointSaver(Part):
         voters_may_lie = self._context.view.tolerated
         places = (saved.newest_checkpoint, NO_CHECKPOINT if voters_may_lie else change.decision.newest_checkpoint)
         saved.newest_checkpoint = max(filter(self._context.may_exist, places), default=NO_CHECKPOINT)
+        self._note_lost_writers()
         if change.rolled_back:  # its commits come again, and members must agree on whose turn it is
             self._writers.failed_at.clear()
             saved.costs.checkpoints.abandon()
@@ -154,13 +158,35 @@ class CheckpointSaver(Part):
         self.peers_changed()
 
     def commit_prepared(self, length: int) -> None:
-        """Let the leader know if this participant still works on a checkpoint."""
+        """Let the leader know if this participant still works on a checkpoint, or misses one."""
         places = self._parts.under_way
         save = self._now
         if save is not None and (save.sealing or save.committing) and not self._is_over(save):
             places.add(save.place)
-        if places:
-            self._schedule.report(max(places)[1], length)
+        self._note_lost_writers()
+        saved = self._context.saved
+        is_owed = self._broken == saved.assigned > saved.newest_checkpoint
+        self._schedule.report(max(places)[1] if places else None, length, is_owed=is_owed)
+
+    def _note_lost_writers(self) -> None:
+        """Only on a Ray cluster. A club's writers come back, and a liar could make a run save at every step."""
+        context = self._context
+        if context.view.tolerated or not (context.setup.is_supervised or context.setup.checkpoint.is_on_nodes):
+            return
+        for save in filter(None, (self._now, self._watched)):
+            if save.place <= max(self._broken, context.saved.newest_checkpoint):
+                continue
+            stages = {member.peer_id: member.stage for member in context.view.members}
+            if save.is_interrupted or save.unable or not save.holders.items() <= stages.items():
+                self._broken = save.place
+
+    @on_message(SaveOwed)
+    def owed(self, peer: str, message: SaveOwed) -> None:
+        """Note that the next commit gets a checkpoint, whatever the interval."""
+        if self._context.view.tolerated:
+            self._context.ignore("a request for a further checkpoint, from one who may lie")
+        else:
+            self._schedule.receive_owed(peer, message)
 
     @on_message(StillSaving)
     def still_saving(self, peer: str, message: StillSaving) -> None:
@@ -240,15 +266,22 @@ class CheckpointSaver(Part):
         return False
 
     def order_if_interrupted(self, holders: Iterable[str]) -> None:
-        """As the leader of a stop, order the last checkpoint again if one of its writers has been lost.
+        """As the one who leads a stop, order the last checkpoint again if it `lacks_a_keeper`."""
+        if self.lacks_a_keeper:
+            self.order(holders)
+
+    @property
+    def lacks_a_keeper(self) -> bool:
+        """Whether the newest commit's checkpoint has lost a writer, and has to be begun anew.
 
         Its parts may be only on that writer's disk, and the manifest would wait in vain for their copies.
         """
         context = self._context
         place = self._place(context.step)
-        begun = [save for save in (self._now, self._watched) if save is not None and save.place == place]
-        if context.setup.checkpoint.keepers and any(save.holders.keys() - context.peers.reachable for save in begun):
-            self.order(holders)
+        if not context.setup.checkpoint.keepers or place <= context.saved.newest_checkpoint:
+            return False
+        save = next((save for save in (self._now, self._watched) if save is not None and save.place == place), None)
+        return save is not None and not save.holders.keys() <= context.peers.reachable
 
     @on_message(SaveOrdered)
     def ordered(self, peer: str, message: SaveOrdered) -> None:
@@ -257,6 +290,9 @@ class CheckpointSaver(Part):
         is_leaders = (peer, message.slot) == (context.leader.peer_id, context.decision.slot)
         setup = context.setup
         is_expected = setup.orders_checkpoints or setup.is_supervised or context.step in context.saved.before_retry
+        # A stop without a quorum has no leader.
+        is_stoppers = peer in context.peers.stopping and message.slot == context.decision.slot
+        is_leaders |= is_stoppers and setup.checkpoint.is_on_nodes and not context.view.tolerated
         if not (is_expected and is_leaders):
             context.ignore("an order for a checkpoint that is not the leader's")
         elif context.setup.checkpoint_interval:

@@ -8,13 +8,15 @@ written is skipped:
 All writers must skip the same checkpoints, so they follow the leader and not what they see themselves. Only work in
 progress is reported. So a checkpoint that nobody can complete any more holds up no later one, and needs no deadline.
 A member that misses the message begins a checkpoint in vain, which costs nothing else.
+
+A checkpoint that has lost a writer is made up for at the next commit, in the same way: `SaveOwed`.
 """
 
 from __future__ import annotations
 
 from actors.run_events.checkpoints import CheckpointElsewhere, SaveSkipped, SavesSpaced
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
-from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, StillSaving
+from actors.steps.recovery.checkpoint_messages import CheckpointAnnounced, SaveOwed, StillSaving
 from actors.steps.shared import effects, events
 from actors.steps.shared.checkpoint_rules import (
     HASH_BYTES,
@@ -38,17 +40,40 @@ class CheckpointSchedule:
         self._context = context
         self._word: StillSaving | None = None
         """The newest one that the leader has passed on."""
+        self._owed: SaveOwed | None = None
+        """The newest one that the leader has passed on."""
         self._skipped: SaveSkipped | None = None
         """The checkpoint of the newest commit, if it is skipped unless its validation loss is the best."""
         self._owes_one = False
         """Whether a skipped checkpoint is made up for: an evaluation needs it, or a resume would undo a change."""
 
-    def report(self, saving: int, length: int) -> None:
-        """Tell the leader of this participant's work on a checkpoint, if another is due after `length` steps."""
+    def report(self, saving: int | None, length: int, *, is_owed: bool) -> None:
+        """Tell the leader what bears on a checkpoint after `length` steps.
+
+        Args:
+            saving: the commit of a checkpoint on which this participant still works.
+            length: of the round under way.
+            is_owed: whether the last checkpoint has lost a writer, and does not exist.
+        """
         context = self._context
         commit = context.step + length
-        if context.step < context.last_step and self._is_due(commit, length):
+        if context.step >= context.last_step:
+            return
+        if saving is None and is_owed:
+            context.send(context.leader.peer_id, SaveOwed(context.timeline, commit))
+        elif saving is not None and (is_owed or self._is_due(commit, length)):
             context.send(context.leader.peer_id, StillSaving(context.timeline, commit, saving))
+
+    def receive_owed(self, peer: str, message: SaveOwed) -> None:
+        """Do as `receive` does."""
+        context = self._context
+        leader = context.leader.peer_id
+        if context.me.peer_id != leader:
+            if peer == leader:
+                self._owed = message
+        elif message != self._owed and message.timeline == context.timeline and message.commit > context.step:
+            self._owed = message
+            context.send_members(message)
 
     def receive(self, peer: str, message: StillSaving) -> None:
         """Take the leader's word. As the leader, pass the first report of a step on to all."""
@@ -78,9 +103,9 @@ class CheckpointSchedule:
         self._measure(length, has_validated=record.validation_loss is not None)
         if not context.setup.checkpoint_interval or commit <= context.setup.first_commit:
             return False
-        if not self._is_due(commit, length, is_postponed=decision.postpones_checkpoint):
-            return False
         saving = self.earlier_save()
+        if not self._is_due(commit, length, is_postponed=decision.postpones_checkpoint):
+            return saving is None and self._owed == SaveOwed(context.timeline, commit)
         if saving is None or commit == context.last_step:
             self._owes_one = False
             return True
