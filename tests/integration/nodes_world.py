@@ -30,6 +30,8 @@ from actors.run_events.base import RunEvent
 from actors.run_events.run_end import RESTART
 from actors.steps.consensus.membership_messages import RemoveVoters as SignedRemoval
 from actors.steps.consensus.membership_messages import removal_text
+from actors.steps.recovery.transfer_messages import ChunkRequest, StateChunk
+from actors.steps.shared import effects
 from checkpoint.catalog import newest_good
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import NoCheckpointError
@@ -132,6 +134,17 @@ class Happening:
     `error`, `kill-shards` or `full-disk`."""
     nodes: tuple[int, ...] = ()
     seconds: float = 0.0
+    during: str = ""
+    """One of `MOMENTS`. It then waits for the next such moment, and also hits a node that takes part in it."""
+    group: str = ""
+    """In place of `nodes`: a `majority` of the nodes in use, or `most`, which leaves one member of each stage."""
+
+
+MOMENTS = {
+    "checkpoint": lambda effect: isinstance(effect, effects.SavePart | effects.CommitCheckpoint),
+    "fetch": lambda effect: isinstance(effect, effects.Send) and isinstance(effect.message, ChunkRequest | StateChunk),
+    "tie-break": lambda effect: isinstance(effect, effects.StoreDecision),
+}
 
 
 @dataclass
@@ -139,6 +152,10 @@ class Outcome:
     restarts: list[tuple[str, int]] = field(default_factory=list)
     """Why, and how many steps that the driver had seen were lost."""
     events: list[RunEvent] = field(default_factory=list)
+    moments: list[str] = field(default_factory=list)
+    """Those of `MOMENTS` in which something has happened."""
+    steps_repeated: int = 0
+    """By rollbacks within a launch."""
     members: list[int] = field(default_factory=list)
     """The stage of each participant at the end."""
 
@@ -172,6 +189,7 @@ class NodesWorld:
         self.world = None
         self.started = {}
         self.starting = {}
+        self._awaited = []
         self.reached = 0
         """The newest commit that the driver has seen."""
         self._names = (f"new{number}" for number in itertools.count())
@@ -187,9 +205,45 @@ class NodesWorld:
     def _on(self, numbers):
         return [one for one in self.started.values() if int(one.state.node) in numbers]
 
-    def happen(self, what):
+    def _victims(self, what):
         alive = [number for number, node in enumerate(self.nodes) if not node.is_off]
-        numbers = {alive[index % len(alive)] for index in what.nodes} if alive else set()
+        if not what.group:
+            return {alive[index % len(alive)] for index in what.nodes} if alive else set()
+        used = sorted({int(one.state.node) for one in self.started.values()}.intersection(alive))
+        self.rng.shuffle(used)
+        if what.group == "majority":
+            return set(used[: len(used) // 2 + 1])
+        survivors = {}
+        for one in filter(self._works, self._on(used)):
+            survivors.setdefault(one.state.stage, []).append(int(one.state.node))
+        if len(survivors) < self.spec.layout.stages:
+            return set()
+        return set(used) - {min(nodes, key=used.index) for nodes in survivors.values()}
+
+    def _works(self, one):
+        """Whether a member has the newest commit, and takes part in the step under way."""
+        protocol = one.home.participant if self._answers(one) else None
+        decisions = self.world.invariants.decisions
+        if protocol is None or protocol.context.decision.slot < max(decisions):
+            return False
+        return protocol.is_admitted and protocol.context.ready and one.home.peer in protocol.context.plan.workers
+
+    def _see_effect(self, node, effect):
+        for what in [what for what in self._awaited if MOMENTS[what.during](effect)]:
+            self._awaited.remove(what)
+            self.outcome.moments.append(what.during)
+            self.world.kernel.after(self.rng.uniform(0.0, 0.005), self._strike, what, node)
+        return effect
+
+    def _strike(self, what, node):
+        self.happen(replace(what, during=""), also=() if what.group == "most" else (node,))
+        self._run_ray()
+
+    def happen(self, what, also=()):
+        if what.during:
+            self._awaited.append(what)
+            return
+        numbers = self._victims(what).union(also)
         homes = [one.home for one in self._on(numbers)]
         if what.kind == "add":
             self.nodes.append(Node(self.slots, self.rng.uniform(10.0, 45.0), seen_at=self.now))
@@ -287,6 +341,7 @@ class NodesWorld:
 
     def _place(self, home, node):
         home.head = HeadLink(self.head_values, partial(self._reaches_head, self.nodes[int(node)]))
+        home.changes = partial(self._see_effect, int(node))
         state = ParticipantState(home.name, node, stage=home.spec.stage.index)
         self.started[home.name] = Started(state, home, self.now)
 
@@ -383,6 +438,11 @@ class NodesWorld:
             case _:
                 self.outcome.events.append(action)
 
+    def _count_rollbacks(self):
+        decisions = self.world.invariants.decisions if self.world is not None else {}
+        if decisions:
+            self.outcome.steps_repeated += sum(step - commit for step, commit in decisions[max(decisions)].rollbacks)
+
     def _end_launch(self, why):
         """Choose the next checkpoint, and let the old participants go on for as long as Ray would."""
         world = self.world
@@ -399,6 +459,8 @@ class NodesWorld:
         self.outcome.restarts.append((why, max(0, self.reached - settings.first_commit)))
         self.reached = settings.first_commit
         decided = len(world.invariants.decisions)
+        self._awaited.clear()
+        self._count_rollbacks()
         world.network.heal_all()
         world.changed()
         world.run(WITHOUT_HEAD_S)
@@ -439,11 +501,14 @@ class NodesWorld:
             while not self.has_finished:
                 while waiting and began + waiting[0].at <= self.now:
                     self.happen(waiting.pop(0))
+                if self.now > began + FAULTS_S:  # the nodes that come last have to stay
+                    self._awaited.clear()
                 self.tick()
                 if self.now > SETTLE_S:
                     what = f"the run is stuck at commit {self.reached}: {[one.state for one in self.started.values()]}"
                     raise self.world.violation(what) if self.world else AssertionError(f"seed {self.seed}: {what}")
             members = [one for one in self.started.values() if self._answers(one) and one.state.is_member]
+            self._count_rollbacks()
             self.outcome.members = sorted(one.state.stage for one in members)
             return self.outcome
         finally:
@@ -460,38 +525,58 @@ LAYOUTS = (
     (2, 2, 0, 1),
     (2, 1, 3, 2),
     (2, 3, 0, 3),
+    (1, 5, 0, 1),
+    (3, 1, 0, 1),
 )
 """Stages, replicas, `max_replicas`, and the participants that fit on a node."""
-KINDS = (*["kill"] * 3, *["add"] * 3, *["cut"] * 3, "drain", "drain", "freeze", "cut-head", "cut-mesh", "kill-process")
+KINDS = (
+    *("kill", "kill", "kill-pod", "add", "add", "add", "add", "cut", "cut", "cut", "drain", "drain"),
+    *("freeze", "cut-head", "cut-mesh", "kill-process", "full-disk", "full-disk"),
+)
+LOSSES = ("kill", "kill-pod", "cut", "freeze")
 FAULTS_S = 100.0
 
 
-def drawn(rng, kinds, nodes):
+def drawn(rng, kinds, nodes, groups=("", "", "", "majority", "most")):
     """Up to eight happenings. Then come enough nodes, so that the run can finish."""
     happenings = []
     for _ in range(rng.randint(2, 8)):
         kind = rng.choice(kinds)
         seconds = rng.choice([30.0, 120.0] if kind == "drain" else [3.0, 8.0, 20.0, 50.0, 100.0])
         victims = tuple(rng.randrange(100) for _ in range(rng.choice([1, 1, 2, 3])))
-        happenings.append(Happening(rng.uniform(0.0, FAULTS_S), kind, victims, seconds))
+        what = Happening(rng.uniform(0.0, FAULTS_S) * rng.choice([0.3, 1.0]), kind, victims, seconds)
+        if kind in LOSSES:
+            what = replace(what, during=rng.choice(["", "", "", *MOMENTS]), group=rng.choice(groups))
+        happenings.append(what)
     return happenings + [Happening(FAULTS_S + rng.uniform(1.0, 60.0), "add") for _ in range(nodes)]
 
 
 def one(seed):
-    """Run the world of a seed. Every fifth has only warnings, and every third slow steps.
+    """Run the world of a seed. Every third has slow steps.
 
+    Of five seeds, one has only warnings, and in one all nodes die that the run can do without. Neither may cost a step.
     Returns what was reached, or raises.
     """
     rng = random.Random(f"nodes {seed}")
     stages, replicas, most, slots = rng.choice(LAYOUTS)
     is_warned = seed % 5 == 0
-    happenings = drawn(rng, ("drain", "drain", "add") if is_warned else KINDS, stages)
+    has_survivors = seed % 5 == 1
+    if is_warned:
+        happenings = drawn(rng, ("drain", "drain", "add"), stages)
+    elif has_survivors:
+        happenings = drawn(rng, ("kill", "kill-pod", "cut", "add", "add", "add"), stages, groups=("most",))
+    else:
+        happenings = drawn(rng, KINDS, stages)
     size = {"compute_s": 2.0, "steps": 12} if seed % 3 == 0 else {}
     with tempfile.TemporaryDirectory() as folder:
         outcome = NodesWorld(seed, folder, stages, replicas, most, slots, **size).play(happenings)
-    if is_warned and any(lost for _, lost in outcome.restarts):
-        raise AssertionError(f"seed {seed}: steps are lost after a warning: {outcome.restarts}")
+    if (is_warned or has_survivors) and (outcome.steps_repeated or any(lost for _, lost in outcome.restarts)):
+        raise AssertionError(f"seed {seed}: steps are lost: {outcome.steps_repeated} in place, and {outcome.restarts}")
+    if has_survivors and outcome.restarts:
+        raise AssertionError(f"seed {seed}: survivors are restarted: {outcome.restarts}")
     reached = {f"restart: {why.translate(str.maketrans('123456789', 'N' * 9))}" for why, _ in outcome.restarts}
+    reached |= {f"a loss during a {moment}" for moment in outcome.moments}
+    reached |= {"a rollback in place"} if outcome.steps_repeated else set()
     return Counter({*reached, *(type(event).__name__ for event in outcome.events)})
 
 

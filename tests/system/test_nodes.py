@@ -49,19 +49,24 @@ def test_replicas_go_on_when_nodes_die_one_by_one_and_a_new_node_is_taken(tmp_pa
             assert "no room yet for 1 of 3 participants" in run.text
 
 
-def test_the_last_replica_saves_the_run_when_two_of_three_die_at_once(tmp_path):
+def test_the_survivors_keep_their_processes_when_three_of_five_nodes_go_at_once(tmp_path):
+    """One of the three is only frozen, and wakes up when the others have gone on without it."""
     with ray_nodes(tmp_path / "cluster") as cluster:
-        nodes = [cluster.add() for _ in range(3)]
-        with node_run(cluster, tmp_path / "out", "layout.stages=1", "layout.replicas=3") as run:
-            run.trains_with(3)
-            for end in ("freeze", "kill"):
-                for node in nodes[:2]:
-                    getattr(node, end)()
-            run.trains_with(1)
-            [restart] = run.events("RunRestarted")
-            assert restart["commit"] >= 2
-            assert restart["steps_lost"] <= 1, "the two may have committed a step that the third has not heard of"
-            run.stop_and_compare()
+        nodes = [cluster.add() for _ in range(5)]
+        with node_run(cluster, tmp_path / "out", "layout.stages=1", "layout.replicas=5") as run:
+            run.trains_with(5)
+            before = [actor_processes(node) for node in nodes[3:]]
+            nodes[0].freeze()
+            nodes[1].kill()
+            nodes[2].kill()
+            run.trains_with(2)
+            nodes[0].thaw()
+            commits = len(run.steps)
+            run.wait(lambda: len(run.steps) > commits + 3, "further steps")
+            assert [actor_processes(node) for node in nodes[3:]] == before
+            assert run.events("GoingOnWithout")
+            assert not run.events("RunRestarted")
+            assert run.stop_and_compare()["totals"]["steps_lost"] == 0
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mount namespaces need root")
