@@ -38,13 +38,16 @@ async def store_decision(store: HeadStore, proven: ProvenDecision) -> ProvenDeci
     This tries for as long as the head does not answer: the participant's lease ends meanwhile, and then its process.
     """
     value = packed(proven, details=True)
+    has_warned = False
     while True:
         try:
             await store.add(proven.decision.slot, value)
             slots = sorted(await store.numbers())
             newest, *_ = await asyncio.gather(store.get(slots[-1]), *map(store.delete, slots[:-KEPT]))
         except ConnectionError as error:
-            log.warning("Ray's head has not stored decision %d: %s", proven.decision.slot, error)
+            if not has_warned:
+                log.warning("Ray's head has not stored decision %d yet: %s", proven.decision.slot, error)
+            has_warned = True
             await asyncio.sleep(RETRY_S)
             continue
         if newest == value:
