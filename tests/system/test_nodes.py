@@ -55,7 +55,7 @@ def test_the_survivors_keep_their_processes_when_three_of_five_nodes_go_at_once(
         nodes = [cluster.add() for _ in range(5)]
         with node_run(cluster, tmp_path / "out", "layout.stages=1", "layout.replicas=5") as run:
             run.trains_with(5)
-            before = [actor_processes(node) for node in nodes[3:]]
+            before = actors_on(*nodes[3:])
             nodes[0].freeze()
             nodes[1].kill()
             nodes[2].kill()
@@ -63,7 +63,7 @@ def test_the_survivors_keep_their_processes_when_three_of_five_nodes_go_at_once(
             nodes[0].thaw()
             commits = len(run.steps)
             run.wait(lambda: len(run.steps) > commits + 3, "further steps")
-            assert [actor_processes(node) for node in nodes[3:]] == before
+            assert actors_on(*nodes[3:]) == before
             assert run.events("GoingOnWithout")
             assert not run.events("RunRestarted")
             assert run.stop_and_compare()["totals"]["steps_lost"] == 0
