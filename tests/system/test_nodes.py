@@ -9,7 +9,7 @@ import yaml
 
 from benchmarks.testbed.nodes import ray_nodes
 from tests.system.conftest import HANGS_S, ROOT
-from tests.system.node_runs import node_run
+from tests.system.node_runs import actors_on, node_run
 
 pytestmark = pytest.mark.system
 

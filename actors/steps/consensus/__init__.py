@@ -54,7 +54,7 @@ These rules hold in every run:
 - A promise or vote is on disk before it is sent, so it outlasts a restart. A participant that has lost its disk is a
   new voter.
 - Apart from the owner's removals, only a decision changes the voters, so two halves of a partition cannot both have a
-  quorum.
+  quorum. A driver's removals are safe, too: see `member/tie_break.py`.
 - After a rollback, no state from the abandoned steps is ever used.
 - The owner's removal of voters keeps the current view, so a commit that a remaining voter has accepted is still
   finished.
